@@ -30,6 +30,7 @@ type Client struct {
 	checked sync.Map
 
 	allowsNames bool
+	isInsecure  bool
 
 	mu sync.Mutex
 	// Open transactions and reports.
@@ -44,8 +45,11 @@ func NewClient(config Config) (*Client, error) {
 	if err := config.complete(); err != nil {
 		return nil, fmt.Errorf("verdict: %w", err)
 	}
-	caller := rpc.New(config.Nodes, config.TLS, config.Token, config.Timeout)
-	return &Client{caller: caller, tls: config.TLS, logger: config.Logger, servers: map[*Server]bool{}, allowsNames: !config.DisableBranchNames}, nil
+	caller := rpc.New(config.Nodes, config.TLS, config.Token, config.Timeout, config.mayCall)
+	return &Client{
+		caller: caller, tls: config.TLS, logger: config.Logger, servers: map[*Server]bool{},
+		allowsNames: !config.DisableBranchNames, isInsecure: config.Insecure,
+	}, nil
 }
 
 // Close waits for open transactions, stops the client's servers, and ends all its goroutines.

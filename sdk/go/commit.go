@@ -47,6 +47,7 @@ func (t *Tx) Commit(ctx context.Context) error {
 	if t.isFinal {
 		return t.result
 	}
+	defer t.releaseKey()
 	release := func() {}
 	if len(t.local) > 0 {
 		release = t.client.caller.Hold(t.own.ID)
@@ -99,6 +100,7 @@ func (t *Tx) rollback(ctx context.Context, cause error) error {
 
 // abandon ends a transaction that has prepared nothing, and so needs no decision.
 func (t *Tx) abandon(ctx context.Context, cause error) {
+	defer t.releaseKey()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), settleTimeout)
 	defer cancel()
 	t.eachBranch(func(b *localBranch) {
@@ -128,7 +130,7 @@ func (t *Tx) abandon(ctx context.Context, cause error) {
 		ctx, cancel = context.WithTimeout(ctx, handshakeTimeout)
 		defer cancel()
 	}
-	// It frees the key. If it gets lost, the transaction's timeout does.
+	// It frees the key. If it gets lost, the end of the holds does.
 	reply, err := t.client.decide(ctx, t.XID(), rollbackCall(t.XID(), reason, t.own))
 	t.endKeeping(err == nil)
 	if logged := readStatus(reply).Aborted; isNamed && ended == nil && logged != nil && !isOwnRollback(logged, reason) {

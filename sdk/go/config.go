@@ -14,6 +14,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"verdict/internal/rpc"
 )
 
 // Config describes how to reach a cluster. The zero value takes everything from the environment.
@@ -23,8 +25,10 @@ type Config struct {
 	Nodes []string
 	// TLS is by default that of [LoadTLS] with VERDICT_CA, VERDICT_CERT, VERDICT_KEY and VERDICT_SERVER_NAME.
 	TLS *tls.Config
-	// Token is by default VERDICT_TOKEN. Without TLS, others on the network can read it.
+	// Token is by default VERDICT_TOKEN.
 	Token string
+	// Insecure allows a token for other machines, and [Server.Serve] beyond loopback, without TLS.
+	Insecure bool
 	// IgnoreEnvironment disables these variables.
 	IgnoreEnvironment bool
 	// Timeout is how long a call is repeated. The default is ten seconds.
@@ -63,7 +67,15 @@ func (c *Config) complete() (err error) {
 	if c.TLS == nil && env("CA")+env("CERT")+env("KEY")+env("SERVER_NAME") != "" {
 		c.TLS, err = LoadTLS(env("CA"), env("CERT"), env("KEY"), env("SERVER_NAME"))
 	}
+	if i := slices.IndexFunc(c.Nodes, func(node string) bool { return !c.mayCall(node) }); i >= 0 && err == nil {
+		return rpc.ExposedToken(c.Nodes[i])
+	}
 	return err
+}
+
+// mayCall is false if others on the network could read the token.
+func (c *Config) mayCall(node string) bool {
+	return c.Token == "" || c.TLS != nil || c.Insecure || rpc.IsLocal(node)
 }
 
 // LoadTLS reads the files of `verdict init` and `verdict certs create`. A client with a token needs no certificate and key.

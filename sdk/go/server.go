@@ -56,10 +56,15 @@ func (s *Server) Attach(ctx context.Context) error {
 }
 
 // Serve answers gRPC calls until Close, for resources that the cluster has with an address.
-// With TLS it presents the client's certificate, and accepts only nodes.
+// With TLS it presents the client's certificate, and accepts only nodes. Beyond loopback it needs TLS, or [Config.Insecure].
 func (s *Server) Serve(listener net.Listener) error {
 	if listener == nil {
 		return invalid("the listener is nil")
+	}
+	address, isTCP := listener.Addr().(*net.TCPAddr)
+	if isTCP && !address.IP.IsLoopback() && s.client.tls == nil && !s.client.isInsecure {
+		listener.Close()
+		return invalid("without TLS, whoever reaches %v could commit or cancel branches: set Config.TLS, use Attach, or set Config.Insecure", address)
 	}
 	return s.inner.Serve(listener, s.client.tls)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -59,6 +60,8 @@ type Tx struct {
 	own     *rpc.OwnXID
 	options txOptions
 	scope   *scope
+	// releaseKey ends the holds that began with the key. The next request may then take it.
+	releaseKey func()
 
 	mu       sync.Mutex
 	remote   []*pb.Branch
@@ -129,7 +132,7 @@ func (c *Client) Begin(ctx context.Context, options ...TxOption) (*Tx, error) {
 }
 
 func (c *Client) beginWith(ctx context.Context, options txOptions) (*Tx, error) {
-	t := &Tx{client: c, options: options}
+	t := &Tx{client: c, options: options, releaseKey: func() {}}
 	if t.options.hasKey && t.options.key == "" {
 		return nil, invalid("the key is empty, so it would not prevent a second commit")
 	}
@@ -155,7 +158,7 @@ func isFrozen(err error) bool {
 	return errors.As(err, &aborted) && aborted.Code == "FROZEN"
 }
 
-func (t *Tx) begin(ctx context.Context) error {
+func (t *Tx) begin(ctx context.Context) (err error) {
 	registers := t.options.hasKey || t.options.timeout != 0
 	if !registers {
 		t.client.caller.LearnDate(ctx)
@@ -166,6 +169,15 @@ func (t *Tx) begin(ctx context.Context) error {
 		return nil
 	}
 	request := &pb.BeginRequest{Xid: t.own.ID[:], Key: t.options.key, TimeoutMs: millis(t.options.timeout)}
+	if t.options.hasKey {
+		request.SendsHolds = true
+		t.holdKey()
+		defer func() {
+			if err != nil {
+				t.releaseKey()
+			}
+		}()
+	}
 	reply := &pb.TransactionStatus{}
 	call := rpc.Call{Method: pb.Transactions_Begin_FullMethodName, Request: request, Reply: reply, Own: t.own}
 	if err := publicError(t.XID(), t.client.caller.Call(ctx, call)); err != nil {
@@ -180,6 +192,16 @@ func (t *Tx) begin(ctx context.Context) error {
 		return &ExistingError{status}
 	}
 	return status.abortError()
+}
+
+// holdKey lasts until the outcome, or until the application has dropped the transaction.
+func (t *Tx) holdKey() {
+	release := t.client.caller.Hold(t.own.ID)
+	cleanup := runtime.AddCleanup(t, func(release func()) { release() }, release)
+	t.releaseKey = func() {
+		cleanup.Stop()
+		release()
+	}
 }
 
 // XID returns the id with which any process can look the transaction up.

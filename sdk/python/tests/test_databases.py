@@ -300,8 +300,10 @@ class Transfers(unittest.TestCase):
             ):
                 task = asyncio.create_task(handler(client, bank, pause, worked := asyncio.Event()))
                 await asyncio.wait_for(worked.wait(), 60)
+                # The commit needs a moment to reach its PREPARE.
+                await asyncio.sleep(0.5)
                 task.cancel()
-                with self.assertRaises(asyncio.CancelledError):
+                with self.assertRaises(asyncio.CancelledError if pause else verdict.CancelledAfterCommit):
                     await task
                 self.assertEqual(bank.info.transaction_status, psycopg.pq.TransactionStatus.IDLE)
             self.assertEqual(self.server.count_prepared(), 0)

@@ -17,13 +17,12 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
-from unittest import mock
 
 import asyncpg
 import psycopg
 import pymysql
 import verdict
-from databases import IS_MYSQL, MariaDb, Postgres, Sqlite, new_event, play
+from databases import MariaDb, Postgres, Sqlite, new_event, play
 from libraries import Library, all_libraries, for_each
 from servers import ROOT
 from verdict import Applied, Effect, Order
@@ -164,53 +163,34 @@ class Events(unittest.TestCase):
             Library("asyncpg", server, lambda: asyncpg.connect(server.url, user=user), True),
         ]
 
-    def check_privileges(self, libraries, order, versions, expected, missing):
-        """The event without a version, if there is one, is refused."""
+    def check_privileges(self, libraries, order, versions, missing=""):
+        """The last event needs the privileges."""
 
         def scenario(library):
-            consumer, events = Consumer(library), [new_event("k", version) for version in versions]
-            consumer.refused = [event for event in events if event.version is None]
+            consumer = Consumer(library)
 
-            def deliver(event):
-                yield library.add(10)
-                return (yield consumer.inbox.apply(library.db, event, order, consumer.handle))
+            def deliver(version):
+                yield consumer.inbox.apply(library.db, new_event("k", version), order, consumer.handle)
 
-            results = []
-            with mock.patch.object(logging.getLogger("verdict"), "handle") as handle:
-                for event in events * 2:
-                    results.append((yield from library.locally(deliver(event))))
-            self.assertEqual(results, expected + [Applied.BEFORE] * len(events))
-            applied = len(events) - len(consumer.refused)
-            self.assertEqual(library.server.state()[0], 100 + 20 * len(events) + applied, "the caller's work is kept")
-            marks = f"SELECT id FROM verdict_inbox WHERE finished <> 1 AND consumer = '{consumer.name}'"
-            self.assertEqual(library.server.sql(marks), [])
-            logged = "\n".join(call.args[0].getMessage() for call in handle.call_args_list)
-            self.assertEqual(re.findall("grant its user (.*), and restart", logged), missing)
+            for version in versions[:-1]:
+                yield from library.locally(deliver(version))
+            with self.assertRaisesRegex(PermissionError, missing) if missing else contextlib.nullcontext():
+                yield from library.locally(deliver(versions[-1]))
+            self.assertEqual(library.server.state()[0], 100 if missing else 100 + len(versions))
 
         with self.subTest(order=order, versions=versions):
             for_each(self, libraries, scenario)
 
-    def test_the_privileges_of_the_first_release_are_enough(self):
-        now, parked = Applied.NOW, Applied.PARKED
-        inbox = ["SELECT and UPDATE on verdict_inbox, and SELECT on verdict_inbox_parked"]
-        keys = {"verdict_inbox_key": "SELECT, INSERT, UPDATE"}
+    def test_an_inbox_needs_the_privileges_for_its_marks(self):
+        missing = "grant its user SELECT and UPDATE on verdict_inbox, and SELECT on verdict_inbox_parked"
         for server in (self.postgres, self.mariadb):
-            # For FOR UPDATE, PostgreSQL needs UPDATE, MySQL that or DELETE, and MariaDB neither.
-            read = "SELECT" if server is self.mariadb and not IS_MYSQL else "SELECT, UPDATE"
             for privileges in ("INSERT", "INSERT, SELECT", "INSERT, UPDATE", "INSERT, SELECT, UPDATE"):
-                user = self.user_with(server, verdict_inbox=privileges)
-                self.check_privileges(user, Order.ANY, [1, 2], [now, now], inbox)
-            user = self.user_with(server, **keys, verdict_inbox="INSERT", verdict_inbox_parked=read)
-            self.check_privileges(user, Order.ARRIVAL, [1, 2], [now, now], inbox)
-            user = self.user_with(server, **keys, verdict_inbox="INSERT", verdict_inbox_parked=f"{read}, INSERT")
-            self.check_privileges(user, Order.ANY, [None, 1], [parked, now], inbox)
-            self.check_privileges(user, Order.ARRIVAL, [1, None], [now, parked], inbox)
-            self.check_privileges(user, Order.VERSION, [None, 1], [parked, now], inbox)
-            update, missing = (", UPDATE", []) if server is self.postgres else ("", ["UPDATE on verdict_inbox_parked"])
-            user = self.user_with(server, **keys, verdict_inbox_parked=f"SELECT, INSERT, DELETE{update}")
-            self.check_privileges(user, Order.VERSION, [3, 2, 1], [parked, parked, now], missing)
+                self.check_privileges(self.user_with(server, verdict_inbox=privileges), Order.ANY, [1], missing)
             user = self.user_with(server, verdict_inbox="INSERT, SELECT, UPDATE", verdict_inbox_parked="SELECT")
-            self.check_privileges(user, Order.ANY, [1], [now], [])
+            self.check_privileges(user, Order.ANY, [1])
+        grants = {"verdict_inbox_key": "SELECT, INSERT, UPDATE", "verdict_inbox_parked": "SELECT, INSERT, DELETE"}
+        user = self.user_with(self.mariadb, **grants)
+        self.check_privileges(user, Order.VERSION, [2, 1], "UPDATE on verdict_inbox_parked")
 
     def test_a_handlers_commit_in_sqlalchemy_waits_for_the_inbox(self):
         def scenario(library):
@@ -300,7 +280,9 @@ class Events(unittest.TestCase):
             server.reset()
             server.sql("CREATE USER writer")
             server.sql("GRANT INSERT ON verdict_outbox TO writer")
-            with connect() as db, self.assertWarnsRegex(RuntimeWarning, "SELECT on verdict_relay"):
+            with connect() as db:
+                with self.assertRaisesRegex(PermissionError, "SELECT on verdict_relay"):
+                    verdict.Outbox().add(db, "t", key="k", payload={})
                 verdict.Outbox(3).add(db, "t", key="k", payload={})
                 db.commit()
             self.assertEqual(server.state(), (100, 1))
@@ -391,8 +373,8 @@ class Events(unittest.TestCase):
         inbox = verdict.Inbox("careless")
         for server in self.servers:
             with self.subTest(server.kind), contextlib.closing(server.connect()) as db:
-                with self.assertWarnsRegex(RuntimeWarning, "no open transaction"):
-                    self.assertTrue(inbox.once(db, new_event()))
+                with self.assertRaisesRegex(ValueError, "no open transaction"):
+                    inbox.once(db, new_event())
                 with self.assertRaisesRegex(ValueError, "no open transaction"):
                     inbox.apply(db, new_event(), Order.ANY, print)
                 with self.assertRaisesRegex(ValueError, "Window"):

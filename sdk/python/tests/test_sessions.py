@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import itertools
 import unittest
-import warnings
 
 import psycopg
 import sqlalchemy
@@ -39,8 +38,6 @@ class Sessions(BranchTest):
     def setUp(self):
         super().setUp()
         self.postgres.sql("DELETE FROM entry")
-        self.enterContext(warnings.catch_warnings())
-        warnings.filterwarnings("ignore", "the session has several engines")
 
     def state(self):
         return self.balances()[1], self.postgres.value("SELECT count(*) FROM entry")
@@ -51,9 +48,50 @@ class Sessions(BranchTest):
 
     def pay(self, db, *entries):
         with self.client.atomic() as order:
-            order.enlist_database("shop", db)
+            order.enlist_database("shop", db, other_engines="local")
             db.get(Account, 1).balance -= 5
             db.add_all(entries)
+
+    def test_another_engine_may_only_read(self):
+        writes = [
+            lambda db: db.add(Entry(id=1)),
+            lambda db: db.execute(sqlalchemy.insert(Entry).values(id=1)),
+            lambda db: db.execute(text("INSERT INTO entry VALUES (1)"), bind_arguments={"mapper": Entry}),
+            lambda db: db.execute(text("DO 'BEGIN INSERT INTO entry VALUES (1); END'"), bind_arguments={"mapper": Entry}),
+        ]
+        db = self.with_two_engines()
+
+        def pay(order, work):
+            order.enlist_database("shop", db)
+            db.get(Account, 1).balance -= 5
+            work(db)
+
+        for write in writes:
+            with self.assertRaisesRegex(ValueError, r'\(postgresql bank\).*other_engines="local"'):
+                self.client.retrying(lambda order, write=write: pay(order, write))
+            self.assertEqual(self.state(), (100, 0))
+        self.client.retrying(lambda order: pay(order, lambda db: db.query(Entry).with_for_update().all()))
+        self.assertEqual(self.state(), (95, 0))
+
+    def test_an_earlier_write_to_another_engine_is_refused(self):
+        for resource, own, other in [("bank", self.postgres, self.mariadb), ("shop", self.mariadb, self.postgres)]:
+            first, second = [self.engine(each, "psycopg" if each is self.postgres else "pymysql") for each in (own, other)]
+            with self.subTest(resource), orm.Session(first, binds={Account: second}) as db:
+                db.get(Account, 1).balance -= 5
+                db.flush()
+                with self.assert_aborted("other_engines"), self.client.atomic() as order:
+                    order.enlist_database(resource, db)
+                self.assertEqual(self.balances(), (100, 100))
+
+    def test_another_engine_may_write_in_a_branch_of_its_own(self):
+        bank = self.enterContext(self.engine(self.postgres, "psycopg").connect())
+        db = self.enterContext(orm.Session(self.engine(self.mariadb, "pymysql"), binds={Entry: bank}))
+        with self.client.atomic() as order:
+            order.enlist_database("shop", db)
+            order.enlist_database("bank", bank)
+            db.get(Account, 1).balance -= 5
+            db.add(Entry(id=1))
+        self.assertEqual(self.state(), (95, 1))
 
     def test_another_engine_is_flushed_and_checked_before_prepare(self):
         db = self.with_two_engines()
@@ -70,7 +108,7 @@ class Sessions(BranchTest):
             library.db.sync_session.bind_mapper(Entry, other.sync_engine)
 
             def work(order):
-                yield order.enlist_database("bank", library.db)
+                yield order.enlist_database("bank", library.db, other_engines="local")
                 yield library.add(-5)
                 library.db.add_all([Entry(id=1, code=1), Entry(id=2, code=1)])
 
@@ -122,7 +160,6 @@ class Sessions(BranchTest):
             for each in (db.close, client.close, *[replica.dispose for replica in replicas]):
                 yield each()
 
-        warnings.filterwarnings("error", "the session has several engines")
         drivers = [(self.postgres, name) for name in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
         for_each(self, [SqlAlchemy("ORM", *each) for each in [*drivers, (self.mariadb, "pymysql")]], scenario)
 

@@ -10,7 +10,6 @@ import logging
 import re
 import sqlite3
 import unittest
-import warnings
 from unittest import mock
 
 import asyncpg
@@ -443,9 +442,6 @@ class Stacks(BranchTest):
             for wrong in (self.postgres.url, engine, db.cursor(), lite, None, orm.sessionmaker(engine)):
                 with self.assertRaisesRegex(TypeError, "psycopg 3 or 2"):
                     order.enlist_database("bank", wrong)
-            with orm.Session(engine, binds={Account: engine_for(self.mariadb, "pymysql")}) as several:
-                with self.assertWarnsRegex(RuntimeWarning, "several engines"), self.client.atomic() as other:
-                    other.enlist_database("bank", several)
             order.enlist_database("bank", db)
             with self.assertRaisesRegex(ValueError, "already enlisted"):
                 order.enlist_database("bank", db)
@@ -453,7 +449,7 @@ class Stacks(BranchTest):
             with self.assertRaisesRegex(ValueError, "new transaction"):
                 order.enlist_database("bank", db)
 
-    def test_a_session_that_chooses_another_engine_warns(self):
+    def test_a_session_that_chooses_another_engine_may_only_read_there(self):
         self.addCleanup((bank := engine_for(self.postgres, "psycopg")).dispose)
         self.addCleanup((shop := engine_for(self.mariadb, "pymysql")).dispose)
 
@@ -461,17 +457,15 @@ class Stacks(BranchTest):
             def get_bind(self, mapper=None, **_):
                 return bank if mapper is None else shop
 
-        with Routing() as db, warnings.catch_warnings():
-            warnings.simplefilter("error", RuntimeWarning)
+        with Routing() as db:
             with self.client.atomic() as order:
                 order.enlist_database("bank", db)
                 with db.begin_nested():
                     db.execute(sqlalchemy.text(PAY))
-                with self.assertWarnsRegex(RuntimeWarning, "several engines"):
-                    db.get(Account, 1)
-            db.get(Account, 1)
-            with self.assertWarnsRegex(RuntimeWarning, "several engines"), self.client.atomic() as order:
+                db.get(Account, 1)
+            with self.assertRaisesRegex(verdict.Aborted, "other_engines"), self.client.atomic() as order:
                 order.enlist_database("bank", db)
+                db.get(Account, 1).balance -= 5
 
     def test_a_returned_refusal_refuses(self):
         with self.assertRaisesRegex(verdict.Aborted, "no seat"), self.client.atomic() as order:

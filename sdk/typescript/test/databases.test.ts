@@ -6,6 +6,7 @@ import "./databases/awaiting.js";
 import "./databases/resources.js";
 import "./databases/xa.js";
 import "./databases/events.js";
+import "./databases/defaults.js";
 import "./databases/tables.js";
 import "./databases/sagas.js";
 import "./databases/messages.js";

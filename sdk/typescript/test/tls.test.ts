@@ -49,4 +49,12 @@ test("a client and a participant with certificates are served", async (context) 
   const error = await new Promise<grpc.ServiceError>((resolve) => stub.recover!({ resource: "rooms" }, resolve));
   assert.equal(error?.code, grpc.status.PERMISSION_DENIED);
   stub.close();
+
+  // Without files of its own, a participant has those of its client.
+  await participants.stop();
+  const own = new Client({ nodes, tls: { ...files("rooms"), serverName: "nodes.shop" } });
+  const second = new Participants(own, { rooms: careless });
+  context.after(() => second.stop().then(() => own.close()));
+  await second.listen(`127.0.0.1:${port}`);
+  await client.retrying((again) => again.add("rooms", "102"), { attempts: 3 });
 });

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import sys
+import time
 import uuid
 
 import asyncpg
@@ -65,6 +66,10 @@ class Application:
             await self.transaction.enlist_database(work["resource"], db)
             await db.execute(work["sql"])
         return {"xid": self.transaction.xid}
+
+    async def block(self, request):
+        time.sleep(request["seconds"])
+        return {}
 
     async def commit(self, _):
         return await self.transaction.commit()

@@ -96,6 +96,10 @@ const application = {
     }
     return { xid: this.transaction.xid };
   },
+  async block({ seconds }) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, seconds * 1000);
+    return {};
+  },
   async commit() {
     return describeDecision(await this.transaction.commit());
   },

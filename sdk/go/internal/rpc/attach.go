@@ -79,13 +79,15 @@ func (c *Caller) Attach(ctx context.Context, a Attachment) {
 		if search.sticky != nil && !f.isFinal() {
 			err = search.sticky
 		}
+		if leader = f.detail.GetLeaderAddress(); leader == n.address {
+			leader = ""
+		} else if leader != "" && !c.routes.mayCall(leader) {
+			err, leader = ExposedToken(leader), ""
+		}
 		if a.Leaving.Err() != nil || !a.Report(err) {
 			return
 		}
 		c.recordFailure(n.address, f)
-		if leader = f.detail.GetLeaderAddress(); leader == n.address {
-			leader = ""
-		}
 		Sleep(a.Leaving, pause)
 	}
 }

@@ -57,9 +57,9 @@ type node struct {
 	holdsPaused time.Time
 }
 
-// New connects to no node yet.
-func New(addresses []string, security *tls.Config, token string, timeout time.Duration) *Caller {
-	c := &Caller{Timeout: timeout, routes: newRoutes(addresses), nodes: map[string]*node{}}
+// New connects to no node yet. It leaves out the members that mayCall rejects: the other nodes forward calls.
+func New(addresses []string, security *tls.Config, token string, timeout time.Duration, mayCall func(string) bool) *Caller {
+	c := &Caller{Timeout: timeout, routes: newRoutes(addresses, mayCall), nodes: map[string]*node{}}
 	if token != "" {
 		c.headers = metadata.Pairs("authorization", "Bearer "+token)
 	}

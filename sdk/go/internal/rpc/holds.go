@@ -20,7 +20,7 @@ type holds struct {
 	since map[xids.ID]time.Time
 }
 
-// Hold tells the cluster that the application of a transaction is alive, until release is called.
+// Hold tells the cluster that the application of a transaction is alive, until any release for it is called.
 func (c *Caller) Hold(id xids.ID) (release func()) {
 	h := &c.holds
 	h.mu.Lock()
@@ -28,7 +28,9 @@ func (c *Caller) Hold(id xids.ID) (release func()) {
 	if h.since == nil {
 		h.since = map[xids.ID]time.Time{}
 	}
-	h.since[id] = time.Now()
+	if _, isHeld := h.since[id]; !isHeld {
+		h.since[id] = time.Now()
+	}
 	return func() {
 		h.mu.Lock()
 		defer h.mu.Unlock()

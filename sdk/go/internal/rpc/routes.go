@@ -20,12 +20,13 @@ type routes struct {
 	answeredAt map[string]time.Time
 	probedAt   time.Time
 	lastAnswer time.Time
+	mayCall    func(address string) bool
 }
 
-func newRoutes(addresses []string) *routes {
+func newRoutes(addresses []string, mayCall func(string) bool) *routes {
 	known := slices.Compact(slices.Sorted(slices.Values(addresses)))
 	first := known[rand.N(len(known))]
-	return &routes{configured: known, known: known, preferred: first, answeredAt: map[string]time.Time{}}
+	return &routes{configured: known, known: known, preferred: first, answeredAt: map[string]time.Time{}, mayCall: mayCall}
 }
 
 func (r *routes) setMembers(list string) {
@@ -35,7 +36,8 @@ func (r *routes) setMembers(list string) {
 		return
 	}
 	r.members = list
-	r.known = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.configured, strings.Split(list, ",")))))
+	members := slices.DeleteFunc(strings.Split(list, ","), func(each string) bool { return !r.mayCall(each) })
+	r.known = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.configured, members))))
 	r.suspects = slices.DeleteFunc(r.suspects, func(each string) bool { return !slices.Contains(r.known, each) })
 }
 
@@ -96,7 +98,7 @@ func (r *routes) next() string {
 func (r *routes) prefer(leader string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if leader == "" || leader == r.preferred || slices.Contains(r.suspects, leader) {
+	if leader == "" || leader == r.preferred || slices.Contains(r.suspects, leader) || !r.mayCall(leader) {
 		return false
 	}
 	r.preferred = leader

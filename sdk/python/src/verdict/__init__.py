@@ -22,7 +22,19 @@ from .external_step import AsyncExternalStep, ExternalStep
 from .message import AsyncMessage, Message
 from .participants import Participants
 from .saga_handle import AsyncSagaHandle, CallDetails, SagaHandle, StepDetails
-from .types import Aborted, Decision, Existing, HeuristicOutcome, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
+from .types import (
+    Aborted,
+    CancelledAfterCommit,
+    Decision,
+    Existing,
+    HeuristicOutcome,
+    Refused,
+    SagaStatus,
+    Status,
+    Tls,
+    UncheckedAbortWarning,
+    Unknown,
+)
 from .watch import AsyncWatch, Gap, Mark, Transition, Watch, WatchEvent
 
 # Code that is generated from verdict.proto is in `verdict.v1`, in a folder of the application.
@@ -47,6 +59,7 @@ __all__ = [
     "Branch",
     "BranchTable",
     "CallDetails",
+    "CancelledAfterCommit",
     "Client",
     "Decision",
     "DoNotRetry",

@@ -12,13 +12,14 @@ from ._transaction import _awaiting
 from ._saga import _saga
 from ._adapters import _sessions
 from ._transaction import _transaction as steps
+from ._transaction._cancellation import Cancellation
 from ._transaction._retries import Retries
 from ._rpc._calls import Calls, Router, Steps, T, run_async
 from ._rpc._channels import Channels
 from .context import TransactionContext, _current, _enlisting
 from .message import AsyncMessage
 from .saga_handle import AsyncSagaHandle, find
-from .types import Decision, SagaStatus, Status, Tls
+from .types import CancelledAfterCommit, Decision, HeuristicOutcome, SagaStatus, Status, Tls, Unknown
 from .watch import AsyncWatch
 
 
@@ -34,8 +35,9 @@ class AsyncClient:
         deadline: float = 10,
         use_proxy: bool = False,
         name_branches: bool = True,
+        insecure: bool = False,
     ):
-        channels = Channels(tls, token, is_async=True, use_proxy=use_proxy)
+        channels = Channels(tls, token, is_async=True, use_proxy=use_proxy, insecure=insecure)
         self._calls = Calls(channels, Router(nodes), deadline, name_branches=name_branches)
 
     async def close(self) -> None:
@@ -162,8 +164,8 @@ class AsyncSession:
 class AsyncTransaction(steps.BaseTransaction):
     """A transaction for asyncio: see `Transaction`.
 
-    If the task is cancelled during `commit` or `rollback`, the call is finished first, so that no branch stays prepared and no
-    connection is in use afterwards. Then the task gets its `CancelledError`.
+    If the task is cancelled before the first PREPARE, the transaction is aborted, and the task gets its `CancelledError`. Later,
+    the commit is finished first. If it succeeds, the task gets `CancelledAfterCommit` instead.
     """
 
     def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
@@ -176,7 +178,7 @@ class AsyncTransaction(steps.BaseTransaction):
 
     @_awaiting.returns_coroutine
     def enlist_database(
-        self, resource: str, session: Any, *, guard_commit: bool | None = None, isolation: str | None = None
+        self, resource: str, session: Any, *, guard_commit: bool | None = None, isolation: str | None = None, other_engines: str = "read"
     ) -> Coroutine[Any, Any, None]:
         """Like `Transaction.enlist_database`, with asyncpg, or the async classes of psycopg 3 or SQLAlchemy.
 
@@ -195,7 +197,7 @@ class AsyncTransaction(steps.BaseTransaction):
             # Other tasks run during this call, so the connection stays blocked.
             yield from self._calls.cluster(self._own)
             call.blocked.close()
-            yield from self._enlist_steps(resource, session, guard_commit, isolation)
+            yield from self._enlist_steps(resource, session, guard_commit, isolation, other_engines)
 
         return call.coroutine(enlist())
 
@@ -210,14 +212,14 @@ class AsyncTransaction(steps.BaseTransaction):
 
     async def commit(self) -> Decision:
         """Commits in all participants or in none. Look at the result: a refused transaction is no exception."""
-        return await _run_to_the_end(self._commit_steps())
+        return await self._run_to_the_end(self._commit_steps())
 
     @_awaiting.returns_coroutine
     def rollback(self, reason: str = "") -> Coroutine[Any, Any, Decision]:
         """Aborts the transaction, unless it has committed."""
         # The block does not commit even if this call is not awaited.
         self._rollback_reason = reason or ""
-        return _run_to_the_end(self._rollback_steps(reason))
+        return self._run_to_the_end(self._rollback_steps(reason))
 
     async def __aenter__(self) -> AsyncTransaction:
         # Reading `xid` and making a call's context cannot wait for the date.
@@ -229,7 +231,29 @@ class AsyncTransaction(steps.BaseTransaction):
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         self._leave_block()
-        await _run_to_the_end(self._exit_steps(error))
+        if self._decision is None and not self._is_commit_sent:
+            await self._run_to_the_end(self._exit_steps(error))
+
+    def _cancel_begin_steps(self) -> Steps[None]:
+        yield self._run_to_the_end(super()._cancel_begin_steps())
+
+    async def _run_to_the_end(self, work: Steps[T]) -> T:
+        """A cancelled caller takes its `CancelledError` for an abort, so it gets that only if nothing has committed."""
+        cancellation = self._cancellation = Cancellation()
+        task = asyncio.ensure_future(run_async(work))
+        await cancellation.wait_for(task)
+        # The error's traceback refers to the transaction, and would keep it alive.
+        cancelled, cancellation.error = cancellation.error, None
+        if cancelled is None:
+            return task.result()
+        failure = None if task.cancelled() else task.exception()
+        if self._decision:
+            raise CancelledAfterCommit(self._hold.xid) from failure or cancelled
+        if isinstance(failure, HeuristicOutcome):
+            raise failure
+        if self._decision is None and self._is_commit_sent:
+            raise failure or Unknown(f"the commit of transaction {self._hold.xid} had no answer")
+        raise cancelled
 
 
 class AsyncSaga(_saga.BaseSaga):
@@ -244,28 +268,14 @@ class AsyncSaga(_saga.BaseSaga):
         return await run_async(self._run_steps())
 
 
-async def _run_to_the_end(work: Steps[T]) -> T:
-    """Runs steps in a task of their own, which is not cancelled with the caller."""
-    task = asyncio.ensure_future(run_async(work))
-    cancelled = None
-    while not task.done():
-        try:
-            await asyncio.wait([task])
-        except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        # Marks an error as seen. The caller gets the cancellation in its place.
-        task.exception()
-        raise cancelled
-    return task.result()
-
-
 @asynccontextmanager
 async def _atomic(transaction: AsyncTransaction, key: str | None, timeout: float) -> AsyncIterator[AsyncTransaction]:
     await run_async(transaction._begin_atomic_steps(key, timeout))
     async with transaction:
         yield transaction
-    await _run_to_the_end(transaction._require_commit_steps())
+    # After the outcome, a further wait could only be cancelled.
+    end = transaction._run_to_the_end if transaction._decision is None else run_async
+    await end(transaction._require_commit_steps())
 
 
 async def _retry(
@@ -279,9 +289,14 @@ async def _retry(
     with Retries(attempts, timeout, total_timeout) as retries:
         while True:
             limit = retries.begin(transaction := make())
+            result = None
             try:
                 async with _atomic(transaction, key, limit):
-                    return await work(transaction)
+                    return (result := await work(transaction))
+            except CancelledAfterCommit as late:
+                if late.xid == transaction._hold.xid:
+                    late.result = result
+                raise
             except Exception as error:
                 failure = error
             await asyncio.sleep(retries.pause_after(transaction, failure))

@@ -33,7 +33,12 @@ class AsyncParticipants:
         calls, loop = client._calls, asyncio.get_running_loop()
         channels = calls.channels
         self._client = Client(
-            calls.router.nodes, tls=channels.tls, token=channels.token, deadline=calls.deadline, use_proxy=channels.use_proxy
+            calls.router.nodes,
+            tls=channels.tls,
+            token=channels.token,
+            deadline=calls.deadline,
+            use_proxy=channels.use_proxy,
+            insecure=channels.insecure,
         )
         # The configured nodes may have been removed since the client was made.
         self._client._calls.router = self._client._calls.probes.router = calls.router

@@ -279,7 +279,7 @@ class _Table:
             return Plan(known, Row(State.READ_ONLY))
         with self._store.guard():
             answer = yield self._reserve(db, branch)
-        _rules.check_answer(answer, branch)
+        answer = _rules.read_answer(answer, branch)
         if isinstance(answer, ReadOnly) and not one_phase:
             raise _RollBack(answer, record=True)
         return _rules.after_reserve(answer, branch, one_phase=one_phase)

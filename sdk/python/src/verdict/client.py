@@ -28,6 +28,8 @@ class Client:
     variables of `Tls.from_environment`, and the bearer token from VERDICT_TOKEN. `deadline` is how long a call is repeated,
     in seconds. The variables grpc_proxy, https_proxy and http_proxy apply only with `use_proxy`.
 
+    Without TLS, a token goes only to nodes on loopback, and participants listen only there. `insecure=True` allows others.
+
     Branches name their database sessions, so that the cluster can end deadlocks and free the locks of aborted transactions.
     In PostgreSQL that extends `application_name`. `name_branches=False` turns it off.
     """
@@ -41,8 +43,9 @@ class Client:
         deadline: float = 10,
         use_proxy: bool = False,
         name_branches: bool = True,
+        insecure: bool = False,
     ):
-        channels = Channels(tls, token, is_async=False, use_proxy=use_proxy)
+        channels = Channels(tls, token, is_async=False, use_proxy=use_proxy, insecure=insecure)
         self._calls = Calls(channels, Router(nodes), deadline, name_branches=name_branches)
 
     def close(self) -> None:
@@ -193,7 +196,9 @@ class Transaction(steps.BaseTransaction):
     `commit` can be repeated after `Unknown`: it returns the outcome of the first call.
     """
 
-    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool | None = None, isolation: str | None = None) -> None:
+    def enlist_database(
+        self, resource: str, session: Any, *, guard_commit: bool | None = None, isolation: str | None = None, other_engines: str = "read"
+    ) -> None:
         """Makes the open transaction of a database session a branch: all that it has done, and will do before the commit.
 
         `session` is a connection of psycopg 3 or 2, PyMySQL or Django, or a session or connection of SQLAlchemy. With MariaDB
@@ -203,8 +208,11 @@ class Transaction(steps.BaseTransaction):
         `isolation` is the branch's level: "serializable", "repeatable read", "read committed" or "read uncommitted".
         COMMIT as a statement is refused. With psycopg 2 that takes a cursor, the guard, which SET TRANSACTION can't follow.
         With `guard_commit=False`, COMMIT runs, and is noticed only afterwards. True adds the guard with any driver.
+
+        The other engines of a SQLAlchemy session may only read. With `other_engines="local"` they may write too, and commit
+        after the transaction, outside of it.
         """
-        run(self._enlist_steps(resource, session, guard_commit, isolation))
+        run(self._enlist_steps(resource, session, guard_commit, isolation, other_engines))
 
     def commit(self) -> Decision:
         """Commits in all participants or in none. Look at the result: a refused transaction is no exception."""

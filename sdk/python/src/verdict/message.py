@@ -48,7 +48,7 @@ class _BaseMessage:
         if not self._is_prepared:
             raise ValueError("the message is not prepared, so it would never be sent: call `prepare` first")
         driver = (yield from open_session(connection, is_async=is_async, user="Client")).driver
-        if driver.commits_at_once():
+        if (yield from driver.lacks_transaction()):
             raise ValueError("the connection has no transaction: record the message in the one that does the work")
         xid = self.xid.bytes
         yield from driver.execute(_INSERT, xid, int(State.COMMITTED), b"", int.from_bytes(xid[:6], "big"))

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from ._rpc import _api
 from ._rpc._calls import Steps, branch_id, millis, run
 from ._participant._endpoint import Endpoint
-from ._participant._rules import check_answer, encode_result
+from ._participant._rules import encode_result, read_answer
 from ._participant._running import Call, Gate, NotAnswered, RunningCalls
 from ._participant._stream import Attachment
 from ._core._values import describe
@@ -85,7 +85,7 @@ class Participants:
             self._attachment = Attachment(self._client._calls, resources, self._submit)
 
     def listen(self, address: str) -> None:
-        """Serves requests at an address such as 127.0.0.1:7501. With TLS, the client's certificate is also the server's."""
+        """Serves requests at an address such as 127.0.0.1:7501. Beyond loopback it needs the client's TLS, or its `insecure`."""
         self._server = Endpoint(address, self._client._calls.channels, self._submit)
 
     def stop(self) -> None:
@@ -190,7 +190,7 @@ def _prepare(manager: ResourceManager, request: Any) -> Steps[Any]:
     reply = _api.message("PrepareResponse")
     try:
         answer = yield manager.prepare(branch := _branch(request))
-        check_answer(answer, branch)
+        answer = read_answer(answer, branch)
     except Refusal as refusal:
         return reply(vote=_api.value("Vote", "REFUSED"), reason=_reason(refusal))
     if isinstance(answer, ReadOnly):
@@ -212,7 +212,7 @@ def _commit_one_phase(manager: ResourceManager, request: Any) -> Steps[Any]:
     reply = _api.message("OnePhaseResponse")
     try:
         answer = yield manager.commit_one_phase(branch := _branch(request))
-        check_answer(answer, branch)
+        answer = read_answer(answer, branch)
     except Refusal as refusal:
         return reply(conclusion=reply.FENCED, reason=_reason(refusal))
     return reply(conclusion=reply.COMMITTED, result=encode_result(answer))

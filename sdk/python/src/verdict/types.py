@@ -123,6 +123,22 @@ class Aborted(Exception):
         return f"transaction {self.xid} was aborted: {self.decision.reason or self.decision.code}"
 
 
+class CancelledAfterCommit(BaseException):
+    """A task was cancelled too late to abort its transaction, which has committed. Do not run the work again.
+
+    It takes the place of `asyncio.CancelledError`, which a timeout would turn into `TimeoutError`. Like that, it passes
+    `except Exception`. After `retrying`, `result` is the value of the work.
+    """
+
+    def __init__(self, xid: uuid.UUID):
+        super().__init__(xid)
+        self.xid = xid
+        self.result: object = None
+
+    def __str__(self) -> str:
+        return f"transaction {self.xid} has committed although its task was cancelled: catch verdict.CancelledAfterCommit"
+
+
 class UncheckedAbortWarning(RuntimeWarning):
     """A `with client.transaction()` block ended in an abort, and the program never read the decision."""
 

@@ -1,6 +1,5 @@
 /** Finds the adapter for what the application has passed as its database. */
 
-import { warnOnce } from "../core/report.js";
 import { hasMethod, kindOf } from "../core/shapes.js";
 import { type Work, runAsync, runSync } from "../core/work.js";
 import {
@@ -17,7 +16,7 @@ import { findSequelize } from "./sequelize.js";
 import { findTypeOrm } from "./typeorm.js";
 
 /** What to do with a pool, which runs each statement in a transaction of its own. */
-export type PoolRule = "accept" | "refuse" | "warn if pg";
+export type PoolRule = "accept" | "refuse";
 
 const POOL = "a pool runs statements outside your transaction: pass the connection or the transaction that does the work";
 
@@ -31,13 +30,14 @@ export function adapt(db: unknown, pools: PoolRule = "refuse"): Adapter {
   const refusePool = (isPool: boolean) => {
     if (isPool && pools !== "accept") throw new TypeError(POOL);
   };
+  const inBranch = (driver: Adapter) => (guardOf(db) ? { ...driver, isSurelyInTransaction: () => true } : driver);
   if (hasMethod(db, "run") && ["postgres", "mysql"].includes((db as Driver).dialect)) return db as Driver;
   const orm = ormHandleOf(db);
   if (orm) return ormDriver(orm, pools);
   if (hasMethod(db, "$with")) {
     const client = (db as { session?: { client?: unknown } }).session?.client;
     if (isSqlite(client)) throw new TypeError("with Drizzle over SQLite, pass db.$client");
-    return adapt(client, pools === "accept" ? pools : "refuse");
+    return adapt(client, pools);
   }
   if (hasMethod(db, "raw") && hasMethod((db as KnexTransaction).client, "acquireConnection")) {
     refusePool(!hasMethod(db, "isCompleted"));
@@ -46,13 +46,11 @@ export function adapt(db: unknown, pools: PoolRule = "refuse"): Adapter {
   if (hasMethod(db, "query") && hasMethod(db, "escapeId")) {
     if (!hasMethod(db, "execute")) throw new TypeError("the package mysql is not supported: use mysql2");
     refusePool(hasMethod(db, "getConnection"));
-    return mysqlDriver(withPromises(db as MysqlConnection));
+    return inBranch(mysqlDriver(withPromises(db as MysqlConnection)));
   }
   if (hasMethod(db, "query")) {
-    const isPool = "idleCount" in (db as object);
-    if (isPool && pools === "warn if pg") warnOnce("VERDICT_POOL", POOL);
-    else refusePool(isPool);
-    return postgresDriver(db as Queryable);
+    refusePool("idleCount" in (db as object));
+    return inBranch(postgresDriver(db as Queryable));
   }
   if (isSqlite(db)) return sqliteAdapter(db);
   throw new TypeError(`cannot run statements on ${kindOf(db)}: ${SUPPORTED}`);
@@ -83,13 +81,14 @@ export function findConnection(database: unknown, use: (connection: DriverConnec
   }
 }
 
-function knexDriver(knex: KnexTransaction): Driver {
+function knexDriver(knex: KnexTransaction): Adapter {
   const { client } = knex;
   if (!["pg", "mysql2"].includes(client.driverName)) {
     throw new TypeError(`Knex with the client ${client.driverName} is not supported: use pg or mysql2`);
   }
   return {
     dialect: client.driverName === "pg" ? "postgres" : "mysql",
+    isSurelyInTransaction: () => hasMethod(knex, "isCompleted"),
     // Not `raw`: the application's postProcessResponse may rename the columns.
     async run(sql, values) {
       const connection = await client.acquireConnection();
@@ -103,12 +102,13 @@ function knexDriver(knex: KnexTransaction): Driver {
   };
 }
 
-function ormDriver(orm: OrmHandle, pools: PoolRule): Driver {
+function ormDriver(orm: OrmHandle, pools: PoolRule): Adapter {
   if (!orm.isTransaction && pools !== "accept") {
     throw new TypeError(`this object of ${orm.name} runs statements outside your transaction: pass the transaction that does the work`);
   }
   return {
     dialect: orm.dialect,
+    isSurelyInTransaction: () => orm.isTransaction,
     // On the ORM's connection: its own methods change results and errors, and may reorder statements.
     async run(sql, values) {
       const connection = orm.connection();

@@ -15,7 +15,6 @@ import { SagaHandle, type SagaStatus } from "../saga/saga-handle.js";
 import { Saga, type SagaOptions } from "../saga/saga.js";
 import { runInScope } from "../services/context.js";
 import { Aborted } from "../transaction/aborted.js";
-import { Existing } from "../transaction/existing.js";
 import { Transaction, type TransactionOptions } from "../transaction/transaction.js";
 import { Watch, type WatchQuery } from "./watch.js";
 
@@ -157,10 +156,7 @@ export class Client {
 
   async #begin(key: string, options: AtomicOptions): Promise<Transaction> {
     const transaction = this.transaction(options);
-    const { timeoutMs, session } = options;
-    const request = { xid: xidBytes(transaction.id), key: checkText("the key", String(key ?? "")), timeoutMs, session };
-    const status = readStatus(await this.caller.start(transaction.work, [], "Transactions/Begin", request));
-    if (status.xid !== transaction.id) throw new Existing(status);
+    await transaction.begin(checkText("the key", String(key ?? "")), options.timeoutMs);
     return transaction;
   }
 

@@ -68,6 +68,8 @@ export type Returned<Database, Value> = Database extends SqliteDatabase ? Value 
 export interface Adapter {
   readonly dialect: Driver["dialect"] | "sqlite";
   run(sql: string, values: SqlValue[]): SqlResult | Promise<SqlResult>;
+  /** It takes no round trip, and is false also if the library does not tell. */
+  isSurelyInTransaction?(): boolean;
 }
 
 export const SUPPORTED = "pass a connection of pg, mysql2 or better-sqlite3, a transaction of Knex, Drizzle, TypeORM, Sequelize or Prisma, "
@@ -98,9 +100,11 @@ function fillIn(sql: string, parameter: (index: number) => string): string {
   return sql.replace(/`[^`]*`|"[^"]*"|\?/g, (token) => (token === "?" ? parameter(index++) : token));
 }
 
-export function postgresDriver(db: Queryable): Driver {
+export function postgresDriver(db: Queryable): Driver & Adapter {
   return {
     dialect: "postgres",
+    // Older versions of pg lack the method.
+    isSurelyInTransaction: () => (db as { getTransactionStatus?(): unknown }).getTransactionStatus?.() === "T",
     async run(sql, values) {
       const result = await db.query(sql, values.map((value) => (typeof value === "bigint" ? String(value) : value)));
       if (!Array.isArray(result?.rows)) throw new TypeError(`query() of ${kindOf(db)} returns no rows: ${SUPPORTED}`);
@@ -137,6 +141,7 @@ function mysqlLiteral(value: SqlValue): string {
 export function sqliteAdapter(db: SqliteDatabase): Adapter {
   return {
     dialect: "sqlite",
+    isSurelyInTransaction: () => db.inTransaction,
     run(sql, values) {
       const statement = db.prepare(sql);
       if (!/^SELECT|RETURNING/.test(sql)) return { rows: [], changed: Number(statement.run(...values).changes) };

@@ -12,6 +12,7 @@ import { checkText, warnOnce } from "../core/report.js";
 import { type Work, wait } from "../core/work.js";
 import { type Adapter, type AnyDatabase, type AsyncDatabase, type SqlValue, type SqliteDatabase, execute } from "../db/driver.js";
 import { ACCESS_DENIED, hasErrno } from "../db/mysql-server.js";
+import { checkTransaction } from "../db/open-transaction.js";
 import { jsonBytes, xidBytes } from "../rpc/api.js";
 
 /** An event that `Outbox.add` writes. */
@@ -100,7 +101,7 @@ const POSTGRES_MAY_READ = "has_column_privilege(to_regclass('verdict_relay'), 'l
 /** PostgreSQL checks the rights for all of a statement first, but those for the query of `ts_stat` only if it runs. */
 const POSTGRES_LANES = `SELECT CASE WHEN ${POSTGRES_MAY_READ}
   THEN (SELECT word::int FROM ts_stat('SELECT lanes::text::tsvector FROM (${LANES}) relay')) ELSE ? END AS lanes`;
-const MYSQL_LANES = "SELECT MAX(lane) + 1, ? INTO @verdict_lanes, @verdict_event FROM verdict_relay";
+const mysqlLanes = (condition: string) => `SELECT MAX(lane) + 1, IF(${condition}, ?, NULL) INTO @verdict_lanes, @verdict_event FROM verdict_relay`;
 /** NULL, which the column refuses, unless the lanes were read for this event: a failed read may have ended the transaction. */
 const MYSQL_LANE = "IF(@verdict_event = ? AND @verdict_lanes = COALESCE(?, @verdict_lanes), ? % @verdict_lanes, NULL)";
 const MYSQL_NULL_REFUSED = 1048;
@@ -121,7 +122,7 @@ export class Outbox {
   /** In SQLite, which is synchronous. */
   add(db: SqliteDatabase, topic: string, event: WrittenEvent): string;
   add(db: AnyDatabase, topic: string, event: WrittenEvent): Promise<string> | string {
-    const result = runWith(db, "warn if pg", (adapter) => this.#insert(adapter, rowOf(adapter, topic, event)));
+    const result = runWith(db, "refuse", (adapter) => this.#insert(adapter, rowOf(adapter, topic, event)));
     if (typeof result === "string") return result;
     const call = WatchedPromise.of(result);
     findConnection(db, (_connection, guard) => void guard?.calls.add("outbox.add", call));
@@ -133,28 +134,32 @@ export class Outbox {
     const columns = Object.keys(row).map((name) => (db.dialect === "mysql" ? `\`${name}\`` : name));
     const [insert, marks] = [`INSERT INTO verdict_outbox (lane, ${columns.join(", ")})`, values.map(() => "?").join(", ")];
     const insertIn = (lanes: number) => execute(db, `${insert} VALUES (?, ${marks})`, hash % lanes, ...values);
+    const transaction = checkTransaction(db, "the event would be published even if its change fails");
+    const { condition = "TRUE" } = transaction;
     if (db.dialect === "mysql") {
       // One statement would lock the relay's row. These two are queued together, so no ROLLBACK can come between them.
       const [read, written] = yield* wait(Promise.allSettled([
-        db.run(MYSQL_LANES, [row.id]),
+        db.run(mysqlLanes(condition), [row.id]),
         db.run(`${insert} VALUES (${MYSQL_LANE}, ${marks})`, [row.id, this.lanes ?? null, hash, ...values]),
       ]));
       if (written.status === "fulfilled") return row.id;
+      yield* transaction.require();
       if (read.status === "rejected" && !hasErrno(read.reason, ...ACCESS_DENIED)) throw read.reason;
       if (!hasErrno(written.reason, MYSQL_NULL_REFUSED)) throw written.reason;
       if (read.status === "rejected") {
-        yield* insertIn(this.#assumeLanes());
+        yield* insertIn(this.#givenLanes());
         return row.id;
       }
     } else {
       // One statement cannot be overtaken by the caller's ROLLBACK, and lets SQLite wait for its write lock.
       const isPostgres = db.dialect === "postgres";
       const sql = `${insert} SELECT CAST(? AS bigint) % lanes, ${marks} FROM (${isPostgres ? POSTGRES_LANES : LANES}) relay
-        WHERE lanes = COALESCE(?, lanes) RETURNING CAST(${isPostgres ? POSTGRES_MAY_READ : 1} AS int) AS known`;
-      const assumed = isPostgres ? [this.lanes ?? 1] : [];
-      const { rows, changed } = yield* execute(db, sql, hash, ...values, ...assumed, this.lanes ?? null);
-      if (Number(rows[0]?.known) === 0) this.#assumeLanes();
+        WHERE lanes = COALESCE(?, lanes) AND ${condition} RETURNING 1`;
+      const given = this.lanes ?? null;
+      const { changed } = yield* execute(db, sql, hash, ...values, ...(isPostgres ? [given] : []), given);
       if (changed === 1) return row.id;
+      yield* transaction.require();
+      if (isPostgres && (yield* execute(db, `SELECT 1 WHERE NOT ${POSTGRES_MAY_READ}`)).rows.length > 0) this.#givenLanes();
     }
     const lanes = Number((yield* execute(db, LANES)).rows[0]?.lanes);
     if (!lanes) throw new Error("the outbox has no lanes: run `verdict outbox init`");
@@ -165,10 +170,10 @@ export class Outbox {
     return row.id;
   }
 
-  #assumeLanes(): number {
-    const lanes = Number(this.lanes ?? 1);
-    warnOnce("VERDICT_LANES", `assumed ${lanes} as the number of lanes: grant this user SELECT on verdict_relay, which has it`);
-    return lanes;
+  /** A guess could put the events of a key into two lanes, where they overtake each other. */
+  #givenLanes(): number {
+    if (this.lanes === undefined) throw new Error("cannot read the number of lanes: grant this user SELECT on verdict_relay");
+    return Number(this.lanes);
   }
 }
 

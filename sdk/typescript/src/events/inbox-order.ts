@@ -22,16 +22,16 @@ export function* applyEvent(tables: InboxTables, event: Event, order: Order, han
   const version = order === "version" ? versionOf(event) : undefined;
   if (version !== undefined) return yield* applyVersion(tables, event, version, handle);
   if (order === "arrival") yield* tables.lockKey(key);
-  const isMarked = yield* tables.mayMark("id");
-  if (!(yield* isMarked ? tables.markId(event) : tables.remember(event))) {
-    if (isMarked && (yield* tables.isBlocked(event))) throw blocked(event);
+  yield* tables.requireGrants("id");
+  if (!(yield* tables.markId(event))) {
+    if (yield* tables.isBlocked(event)) throw blocked(event);
     return "before";
   }
   let reason: string | undefined;
   if (order === "version") reason = "the message has no version";
   else if (order === "arrival" && (yield* tables.nextParked(key))) reason = BEHIND;
-  else reason = yield* runHandler(tables, event, handle, isMarked ? "id" : undefined);
-  if (isMarked) yield* tables.finish(event);
+  else reason = yield* runHandler(tables, event, handle, "id");
+  yield* tables.finish(event);
   return reason === undefined ? "now" : yield* park(tables, event, order === "version" ? "any" : order, reason);
 }
 
@@ -84,9 +84,9 @@ function isNext({ order, place, reason, released }: Parked, last: bigint): boole
 
 /** Runs the handler for a parked event. False if it stays parked. */
 function* retry(tables: InboxTables, { event, reason }: Parked, handle: Handle): Work<boolean> {
-  const row = (yield* tables.mayMark("parked")) ? "parked" : undefined;
+  yield* tables.requireGrants("parked");
   // A redrive of all keys must not repeat the work of a blocked event.
-  const refusal = reason === BLOCKED ? BLOCKED : yield* runHandler(tables, event, handle, row);
+  const refusal = reason === BLOCKED ? BLOCKED : yield* runHandler(tables, event, handle, "parked");
   yield* refusal === undefined ? tables.unpark(event) : tables.parkAgain(event, refusal);
   if (refusal !== undefined) warnParked(tables, event, refusal);
   return refusal === undefined;
@@ -115,12 +115,12 @@ function mark(tables: InboxTables, event: Event, row: MarkedRow): Work<unknown> 
   return row === "key" ? tables.markKey(event.key) : tables.parkAgain(event, BLOCKED);
 }
 
-/** If the handler refuses the event, undoes what it has changed and returns the reason. Without `row`, it sets no mark. */
-function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: MarkedRow | undefined): Work<string | undefined> {
+/** If the handler refuses the event, undoes what it has changed and returns the reason. */
+function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: MarkedRow): Work<string | undefined> {
   const { db } = tables;
   let refusal: string | undefined;
   yield* execute(db, "SAVEPOINT verdict_inbox");
-  if (row && row !== "id") yield* mark(tables, event, row);
+  if (row !== "id") yield* mark(tables, event, row);
   try {
     yield* handle(event);
   } catch (error) {
@@ -134,7 +134,7 @@ function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: Mar
     try {
       // A ROLLBACK has removed the mark. If the handler's later statements have committed by themselves, so do these.
       if (row === "key") yield* tables.lockKey(event.key);
-      if (row) yield* mark(tables, event, row);
+      yield* mark(tables, event, row);
     } catch {
       // The transaction has failed, or the connection is lost.
       throw error;

@@ -1,6 +1,5 @@
 /** The inbox's statements. The tables are shared with the Rust library and `verdict inbox`. */
 
-import { warnOnce } from "../core/report.js";
 import type { Work } from "../core/work.js";
 import { type Adapter, type SqlValue, execute } from "../db/driver.js";
 import { ACCESS_DENIED, DUPLICATE_ENTRY, hasErrno } from "../db/mysql-server.js";
@@ -53,35 +52,31 @@ export class InboxTables {
   constructor(
     readonly db: Adapter,
     readonly consumer: string,
-    /** The answers of `mayMark`, which the inbox keeps. */
-    private readonly permitted: Map<string, boolean>,
+    /** The checks that `requireGrants` has passed, which the inbox keeps. */
+    private readonly permitted: Set<string>,
   ) {
     checkName(db, "the consumer's name", consumer);
     this.#forUpdate = db.dialect === "sqlite" ? "" : " FOR UPDATE";
   }
 
-  /** False if the event was remembered before. */
-  remember({ id, writtenAtUs }: Event, finished: boolean | typeof RUNNING = true): Work<boolean> {
+  /** False if the event was remembered before, or if the condition in SQL does not hold. */
+  remember({ id, writtenAtUs }: Event, finished: boolean | typeof RUNNING = true, condition?: string): Work<boolean> {
     checkName(this.db, "the event's id", id, 36);
-    return this.#insert("verdict_inbox", { id, written_at: writtenAtUs, finished: Number(finished) });
+    return this.#insert("verdict_inbox", { id, written_at: writtenAtUs, finished: Number(finished) }, condition);
   }
 
-  /** Whether the database user may set, read and remove the mark in such a row. A role for an earlier release may not. */
-  *mayMark(row: keyof typeof MARK_GRANTS): Work<boolean> {
-    if (this.db.dialect === "sqlite") return true;
+  /** Throws unless the database user may set, read and remove the mark in such a row. */
+  *requireGrants(row: keyof typeof MARK_GRANTS): Work<void> {
     const name = `${this.db.dialect} ${row}`;
-    if (!this.permitted.has(name)) {
-      const missing = [];
-      for (const [privilege, table] of MARK_GRANTS[row]) {
-        if (!(yield* this.#hasPrivilege(privilege, table))) missing.push(`${privilege} on ${table}`);
-      }
-      this.permitted.set(name, missing.length === 0);
-      if (missing.length > 0) {
-        const risk = `${this.consumer} cannot block an event whose handler ends the transaction`;
-        warnOnce("VERDICT_INBOX_GRANT", `${risk}: grant this user ${missing.join(", ")}, and restart the program`);
-      }
+    if (this.db.dialect === "sqlite" || this.permitted.has(name)) return;
+    const missing = [];
+    for (const [privilege, table] of MARK_GRANTS[row]) {
+      if (!(yield* this.#hasPrivilege(privilege, table))) missing.push(`${privilege} on ${table}`);
     }
-    return this.permitted.get(name)!;
+    if (missing.length > 0) {
+      throw new Error(`${this.consumer} could not block an event whose handler ends the transaction: grant this user ${missing.join(", ")}`);
+    }
+    this.permitted.add(name);
   }
 
   /** As `remember`. `finish` removes the mark. */
@@ -227,9 +222,11 @@ export class InboxTables {
   }
 
   /** False if a row with this key exists. The transaction can go on. */
-  *#insert(table: string, row: Record<string, SqlValue>): Work<boolean> {
+  *#insert(table: string, row: Record<string, SqlValue>, condition?: string): Work<boolean> {
     const [names, values] = [Object.keys(row), [this.consumer, ...Object.values(row)]];
-    const sql = `INSERT INTO ${table} (consumer, ${names.join(", ")}) VALUES (${values.map(() => "?").join(", ")})`;
+    const marks = values.map(() => "?").join(", ");
+    const source = condition ? `SELECT ${marks} ${this.db.dialect === "mysql" ? "FROM DUAL " : ""}WHERE ${condition}` : `VALUES (${marks})`;
+    const sql = `INSERT INTO ${table} (consumer, ${names.join(", ")}) ${source}`;
     if (this.db.dialect !== "mysql") return yield* this.#changeOne(`${sql} ON CONFLICT DO NOTHING`, ...values);
     // INSERT IGNORE would hide other errors too.
     try {

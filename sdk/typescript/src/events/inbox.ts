@@ -2,13 +2,15 @@
 
 import { types } from "node:util";
 import { type PoolRule, runWith } from "../adapters/adapt.js";
-import { messageOf } from "../core/report.js";
 import { type Work, waitForHandler } from "../core/work.js";
-import { type Adapter, type AnyDatabase, type AsyncDatabase, type Returned, type SqliteDatabase, execute, isSqlite } from "../db/driver.js";
+import { type AnyDatabase, type AsyncDatabase, type Returned, type SqliteDatabase, isSqlite } from "../db/driver.js";
+import { checkTransaction } from "../db/open-transaction.js";
 import type { Event } from "./events.js";
 import { type Applied, applyEvent, applyParked } from "./inbox-order.js";
 import { InboxTables, ORDERS, type Order } from "./inbox-tables.js";
 import { requireAwait } from "./inbox-watch.js";
+
+const DANGER = "a failure would lose the event";
 
 /** For how long an event can come again. An inbox remembers events for the sum. */
 export interface InboxWindow {
@@ -43,7 +45,7 @@ export type EventHandler<Database> = (db: Database, event: Event) => unknown;
 export class Inbox {
   private readonly windowUs: bigint | undefined;
   private readonly counted: InboxCounts = { applied: 0, repeated: 0 };
-  readonly #permitted = new Map<string, boolean>();
+  readonly #permitted = new Set<string>();
 
   /** `consumer` is the consumer's name: each has an inbox of its own. `clean` needs the `window`. */
   constructor(
@@ -62,13 +64,20 @@ export class Inbox {
   once(db: AsyncDatabase, event: Event): Promise<boolean>;
   once(db: SqliteDatabase, event: Event): boolean;
   once(db: AnyDatabase, event: Event): Promise<boolean> | boolean {
-    return this.#check("once", db, "warn if pg", (tables, counts) => count(counts, tables.remember(event)));
+    return this.#check("once", db, "refuse", function* (tables, counts) {
+      const transaction = checkTransaction(tables.db, DANGER);
+      const isNew = yield* tables.remember(event, true, transaction.condition);
+      yield* transaction.require();
+      counts[isNew ? "applied" : "repeated"] += 1;
+      return isNew;
+    });
   }
 
   /** For events that hold the whole state. False if this version of the key, or a later one, was applied: then skip it. */
   newer<Database extends AnyDatabase>(db: Database, key: string, version: number | bigint): Returned<Database, boolean> {
     return this.#check("newer", db, "refuse", function* (tables, counts) {
       const exact = exactInteger("the version", version);
+      yield* checkTransaction(tables.db, DANGER).require();
       yield* tables.lockKey(key, exact - 1n);
       return yield* count(counts, tables.raiseVersion(key, exact));
     });
@@ -80,7 +89,8 @@ export class Inbox {
   ): Returned<Database, Applied> {
     return this.#check("apply", db, "refuse", function* (tables, counts) {
       if (!ORDERS.includes(order)) throw new TypeError(`the order must be one of ${ORDERS.join(", ")}`);
-      yield* checkTransaction(db, tables.db, handler);
+      checkHandler(db, handler);
+      yield* checkTransaction(tables.db, DANGER).require();
       const applied = yield* applyEvent(tables, event, order, countingHandler(counts, db, handler));
       if (applied === "before") counts.repeated += 1;
       return applied;
@@ -93,7 +103,8 @@ export class Inbox {
    */
   applyReleased<Database extends AnyDatabase>(db: Database, handler: EventHandler<Database>): Returned<Database, number> {
     return this.#check("applyReleased", db, "refuse", function* (tables, counts) {
-      yield* checkTransaction(db, tables.db, handler);
+      checkHandler(db, handler);
+      yield* checkTransaction(tables.db, DANGER).require();
       const handle = countingHandler(counts, db, handler);
       let applied = 0;
       for (const key of yield* tables.releasedKeys()) {
@@ -125,8 +136,10 @@ export class Inbox {
   advance<Database extends AnyDatabase>(
     db: Database, log: string, from: number | bigint, to: number | bigint,
   ): Returned<Database, boolean> {
-    return this.#check("advance", db, "refuse", (tables) => {
-      return tables.advance(log, exactInteger("from", from), exactInteger("to", to));
+    return this.#check("advance", db, "refuse", function* (tables) {
+      const [start, end] = [exactInteger("from", from), exactInteger("to", to)];
+      yield* checkTransaction(tables.db, DANGER).require();
+      return yield* tables.advance(log, start, end);
     });
   }
 
@@ -193,18 +206,6 @@ function exactInteger(what: string, value: number | bigint): bigint {
   throw new RangeError(`${what} is ${value}: expected a safe integer, or a bigint of 64 bits`);
 }
 
-/** Outside a transaction, an event would stay recorded after its handler has failed. */
-function* checkTransaction(db: unknown, adapter: Adapter, handler: unknown): Work<void> {
-  const needed = "the inbox needs an open transaction to apply events";
-  if (isSqlite(db)) {
-    if (types.isAsyncFunction(handler)) throw new TypeError("with SQLite, the handler must be synchronous");
-    if (!db.inTransaction) throw new Error(needed);
-    return;
-  }
-  try {
-    yield* execute(adapter, "SAVEPOINT verdict_inbox_check");
-    yield* execute(adapter, "RELEASE SAVEPOINT verdict_inbox_check");
-  } catch (error) {
-    throw new Error(`${needed}: ${messageOf(error)}`, { cause: error });
-  }
+function checkHandler(db: unknown, handler: unknown): void {
+  if (isSqlite(db) && types.isAsyncFunction(handler)) throw new TypeError("with SQLite, the handler must be synchronous");
 }

@@ -262,7 +262,9 @@ export class BranchTable implements Participant {
     const { handler } = this;
     try {
       if (!("run" in handler)) {
-        const vote = (yield* waitForHandler(handler.reserve(db, branch, payload))) === "READ_ONLY" ? "READ_ONLY" : "PREPARED";
+        const answer: unknown = yield* waitForHandler(handler.reserve(db, branch, payload));
+        if (answer === false) throw new Refusal("its function returned false: throw Refusal to give a reason", "RETURNED_FALSE");
+        const vote = answer === "READ_ONLY" ? "READ_ONLY" : "PREPARED";
         return { vote, result: Buffer.alloc(0), noConfirm: false };
       }
       const value = yield* waitForHandler(handler.run(db, stepCall(branch, payload, step)));

@@ -9,10 +9,11 @@ import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as grpc from "@grpc/grpc-js";
 import type { Client } from "../client/client.js";
-import { logError } from "../core/report.js";
+import { logError, warnOnce } from "../core/report.js";
 import { type Message, errorDetail, isXid, method, service, xidBytes, xidText } from "../rpc/api.js";
 import { BalancerSearch } from "../rpc/balancer.js";
-import { Unknown, pauseMs, within } from "../rpc/call.js";
+import { Unknown, exposedToken, pauseMs, within } from "../rpc/call.js";
+import { isLocal } from "../rpc/loopback.js";
 import type { BranchCall, BranchId, OnePhaseCall, OnePhaseReply, PrepareCall, PrepareReply, SettleReply, Stamp } from "./calls.js";
 import { replyText } from "./parking.js";
 import { RunningCalls } from "./running-calls.js";
@@ -106,8 +107,15 @@ export class Participants {
     });
   }
 
-  /** Listens at an address such as 127.0.0.1:7501, or port 0 for any free one. Returns the port. */
-  async listen(address: string, tls?: EndpointTls): Promise<number> {
+  /**
+   * Listens at an address such as 127.0.0.1:7501, or port 0 for any free one. Returns the port. The files for TLS are by default
+   * those of the client. Beyond loopback it needs TLS, or the client's `insecure`.
+   */
+  async listen(address: string, tls: EndpointTls | undefined = this.#clientTls()): Promise<number> {
+    if (!tls && !this.client.caller.insecure && !isLocal(address)) {
+      const remedy = "give the client TLS, use attach(), or pass insecure: true to the client";
+      throw new TypeError(`without TLS, whoever reaches ${address} could commit or cancel branches: ${remedy}`);
+    }
     const server = new grpc.Server();
     const handler = (name: Call): grpc.handleUnaryCall<Message, Message> => async (call, reply) => {
       if (tls && !isNode(call.getAuthContext().sslPeerCertificate?.subjectaltname)) {
@@ -124,6 +132,13 @@ export class Participants {
     return new Promise((resolve, reject) => {
       server.bindAsync(address, credentials, (error, port) => (error ? reject(error) : resolve(port)));
     });
+  }
+
+  #clientTls(): EndpointTls | undefined {
+    const { tls } = this.client.caller;
+    if (!tls) return undefined;
+    if (!tls.cert || !tls.key) throw new TypeError("the client's TLS has no certificate: pass listen the participant's { ca, cert, key }");
+    return { ca: tls.ca, cert: tls.cert, key: tls.key };
   }
 
   /** Accepts no more requests, and returns when those under way are answered. */
@@ -202,6 +217,10 @@ export class Participants {
         if (failure.refusal && !wasOpen) return refused(failure.refusal);
         const named = errorDetail(error as grpc.ServiceError)?.leaderAddress ?? "";
         [leader, tookMs] = [named === node ? "" : named, performance.now() - startedAt];
+        if (leader && !caller.mayCall(leader)) {
+          warnOnce("VERDICT_INSECURE_LEADER", `cannot attach at the leader's address: ${exposedToken(leader)}`);
+          leader = "";
+        }
         if (tookMs > MAX_ATTACH_PAUSE_MS) failures = 0;
         search.recordFailure(node, failure.refusal || failure.overloaded ? "" : leader, failure.isReply);
         const least = failure.refusal ? REFUSED_PAUSE_MS : failure.pauseMs;

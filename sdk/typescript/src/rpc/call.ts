@@ -5,6 +5,7 @@ import * as grpc from "@grpc/grpc-js";
 import { type Message, type TransactionStatus, errorDetail, method } from "./api.js";
 import { type OwnXid, XID_DATE, XidClock, wasUnsent } from "./dating.js";
 import { Holds } from "./holds.js";
+import { isLocal } from "./loopback.js";
 import { Multiplexer } from "./multiplexer.js";
 import { Pacer, type Turn, type Work } from "./pacing.js";
 import { type Health, Probes, probeAfterMs } from "./probes.js";
@@ -74,8 +75,10 @@ export interface ConnectionOptions {
   nodes?: string[];
   /** Default: the files in VERDICT_CA, VERDICT_CERT and VERDICT_KEY, and the name in VERDICT_SERVER_NAME. */
   tls?: Tls;
-  /** A bearer token, sent with each call. Without TLS, others on the network can read it. Default: VERDICT_TOKEN. */
+  /** A bearer token, sent with each call. Default: VERDICT_TOKEN. */
   token?: string;
+  /** Without TLS, a token goes only to nodes on loopback, and participants listen only there. This allows others. */
+  insecure?: boolean;
   /** How long a call is repeated. Default: 10,000 ms. */
   deadlineMs?: number;
   /** Connect through the proxy in `grpc_proxy`, `https_proxy` or `http_proxy`, except for `no_proxy`. Default: false. */
@@ -128,6 +131,8 @@ export class Caller {
   namesBranches = false;
   /** Whether a reply has shown that the cluster reads where in its database a branch was prepared. */
   sendsOrigins = false;
+  readonly tls: Tls | undefined;
+  readonly insecure: boolean;
   readonly #allowsNames: boolean;
   readonly #credentials: grpc.ChannelCredentials;
   readonly #options: grpc.ClientOptions;
@@ -147,13 +152,17 @@ export class Caller {
   constructor(options: ConnectionOptions) {
     const nodes = options.nodes ?? (process.env.VERDICT_NODES || "127.0.0.1:7401").split(",");
     const isRedialDue = (node: string) => !this.#isClosed && this.#redials.isDue(node);
-    this.routes = new Routes(nodes, (node) => void this.#probes.probe(node), (known) => this.holds.setNodes(known), isRedialDue);
+    const probe = (node: string) => void this.#probes.probe(node);
+    this.routes = new Routes(nodes, probe, (known) => this.holds.setNodes(known), isRedialDue, (node) => this.mayCall(node));
     if (!this.routes.pick()) throw new TypeError("name at least one node, such as 127.0.0.1:7401");
     this.deadlineMs = options.deadlineMs ?? 10_000;
     this.#allowsNames = options.nameBranches ?? true;
     const env = options.ignoreEnvironment ? {} : process.env;
     this.#token = options.token ?? (env.VERDICT_TOKEN || undefined);
     const tls = options.tls ?? tlsFromEnvironment(env);
+    [this.tls, this.insecure] = [tls, options.insecure ?? false];
+    const exposed = nodes.filter((node) => !this.mayCall(node));
+    if (exposed.length > 0) throw new TypeError(exposedToken(exposed.join(", ")));
     const pems = tls && loadTls(tls);
     const [ca, key, cert] = [pems?.ca, pems?.key, pems?.cert].map((pem) => (pem === undefined ? null : Buffer.from(pem)));
     this.#credentials = tls ? grpc.credentials.createSsl(ca, key, cert) : grpc.credentials.createInsecure();
@@ -168,6 +177,11 @@ export class Caller {
       "grpc.enable_http_proxy": options.useProxy ? 1 : 0,
       ...(tls && { "grpc.ssl_target_name_override": tls.serverName }),
     };
+  }
+
+  /** Without TLS, others on the network could read the token. */
+  mayCall(node: string): boolean {
+    return !this.#token || this.tls !== undefined || this.insecure || isLocal(node);
   }
 
   /** Like `call`, for Begin, Commit and RunSaga. Under overload, work that has not begun waits for its turn. */
@@ -467,6 +481,11 @@ export function hasOutcome({ outcome, state }: TransactionStatus): boolean {
     throw new Refused("EXPIRED", "the transaction is too old to commit, and whether it committed is no longer known");
   }
   return outcome !== "OUTCOME_UNSPECIFIED";
+}
+
+/** @internal */
+export function exposedToken(node: string): string {
+  return `the token would go to ${node} without TLS: set VERDICT_CA and VERDICT_SERVER_NAME, or pass insecure: true to the client`;
 }
 
 /** The pause after a failure, if `failures` came before it. It varies, so that clients do not come back at the same time. */

@@ -54,6 +54,11 @@ export class Holds {
     return this.#worker !== undefined;
   }
 
+  /** Whether holds go on while the event loop is blocked. */
+  get hasThread(): boolean {
+    return this.#worker !== undefined && !this.starting;
+  }
+
   #spawn(): Worker {
     if (this.#obstacle) throw new Error(this.#obstacle);
     // The application's preloaded modules and loaders would delay the start.
@@ -109,6 +114,7 @@ export class Hold {
   /** Whether only the handle can commit, because it has the sessions. */
   drives = false;
   #isHandedOut = false;
+  #hasKey = false;
   #hasEnded = false;
   #since?: bigint;
   #slot?: Slot;
@@ -141,6 +147,12 @@ export class Hold {
     this.start();
   }
 
+  /** Holds the transaction until its outcome, or until the handle is collected. */
+  coverKey(handle: object): void {
+    this.#hasKey = true;
+    this.handOut(handle);
+  }
+
   end(): void {
     this.#hasEnded = true;
     if (!this.#slot) return;
@@ -150,7 +162,7 @@ export class Hold {
   }
 
   drop(): void {
-    if (this.drives || lingering >= MAX_LINGERING) return this.end();
+    if (this.drives || this.#hasKey || lingering >= MAX_LINGERING) return this.end();
     lingering += 1;
     setTimeout(() => {
       lingering -= 1;

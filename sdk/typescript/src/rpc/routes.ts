@@ -23,6 +23,8 @@ export class Routes {
     private readonly probe: (node: string) => void,
     private readonly changed: (nodes: string[]) => void,
     private readonly isRedialDue: (node: string) => boolean = () => false,
+    /** A member that may not be called is left out: the other nodes forward calls. */
+    private readonly mayCall: (node: string) => boolean = () => true,
   ) {
     this.#known = [...new Set(configured)];
     this.#preferred = this.after(undefined);
@@ -43,7 +45,7 @@ export class Routes {
   }
 
   #setKnown(members: string[]): void {
-    const known = [...new Set([...this.configured, ...members])];
+    const known = [...new Set([...this.configured, ...members.filter(this.mayCall)])];
     if (known.join() === this.#known.join()) return;
     this.#known = known;
     for (const node of this.#suspects.keys()) if (!known.includes(node)) this.#suspects.delete(node);
@@ -83,7 +85,7 @@ export class Routes {
 
   /** Returns whether another node is preferred now. */
   prefer(node: string): boolean {
-    if (!node || node === this.#preferred || this.#suspects.has(node)) return false;
+    if (!node || node === this.#preferred || this.#suspects.has(node) || !this.mayCall(node)) return false;
     this.#preferred = node;
     return true;
   }

@@ -7,13 +7,14 @@ import {
   type Decision, type Outcome, type Settlement, type TransactionStatus, markedXid, newXid, payloadBytes, readDecision, readStatus,
   xidBytes, xidRandom,
 } from "../rpc/api.js";
-import { Refused, hasOutcome, within } from "../rpc/call.js";
+import { Refused, Unknown, Unreachable, hasOutcome, within } from "../rpc/call.js";
 import { OwnXid } from "../rpc/dating.js";
 import type { Hold } from "../rpc/holds.js";
 import type { Work } from "../rpc/pacing.js";
 import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy, runInScope } from "../services/context.js";
 import { Aborted, warnIfUnread } from "./aborted.js";
 import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, findDamage, recordSettlements } from "./doubtful-ends.js";
+import { Existing } from "./existing.js";
 import { explainNoRetry, findConflict, isInterruption, isOwnRollback } from "./failures.js";
 import { Hooks } from "./hooks.js";
 import { KeptConnections } from "./kept-connections.js";
@@ -151,6 +152,29 @@ export class Transaction implements TransactionScope {
   /** @internal */
   get needsDate(): boolean {
     return this.#isUndated && this.client.caller.xidClock.mustAsk;
+  }
+
+  /**
+   * Registers the transaction. With a key, its holds begin first: if they stop, the next request may take the key.
+   * @internal
+   */
+  async begin(key: string, timeoutMs?: number): Promise<void> {
+    const [xid, { caller }] = [xidBytes(this.id), this.client];
+    const hold = key ? this.#hold : undefined;
+    hold?.coverKey(this);
+    try {
+      if (hold && caller.holds.starting) await within(THREAD_START_TIMEOUT_MS, caller.holds.starting, () => undefined);
+      const sendsHolds = hold !== undefined && caller.holds.hasThread;
+      const request = { xid, key, timeoutMs, session: this.options.session, sendsHolds };
+      const status = readStatus(await caller.start(this.work, [], "Transactions/Begin", request));
+      if (status.xid !== this.id) throw new Existing(status);
+      if (this.work.own.abort) hold?.end();
+    } catch (error) {
+      hold?.end();
+      const mayHaveBegun = error instanceof Unknown && !(error instanceof Unreachable);
+      if (mayHaveBegun) this.client.send("Transactions/Rollback", { xid, reason: "its begin had no reply" });
+      throw error;
+    }
   }
 
   /** Code that has the xid may prepare a branch itself. */

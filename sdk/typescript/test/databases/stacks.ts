@@ -335,9 +335,7 @@ describe("sessions", LIMIT, () => {
     }
     assert.throws(() => new PostgresResource(client, "shop", shopPool as never), /MysqlResource/);
     await assert.rejects(outbox.add(await bankKnex.transaction(async (trx) => trx), "t", event), /has ended/);
-    const warning = once(process, "warning");
-    await outbox.add(bankPool, "t", event);
-    assert.equal((await warning)[0].code, "VERDICT_POOL");
+    assert.throws(() => outbox.add(bankPool, "t", event), /outside your transaction/);
   });
 
   test("Express: an order that was rolled back is no success", async (context) => {

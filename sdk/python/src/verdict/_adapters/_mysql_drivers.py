@@ -104,6 +104,13 @@ class Mysql(Driver):
     def commits_at_once(self) -> bool:
         return getattr(self.raw, "server_status", 0) & (_IN_TRANSACTION | _AUTOCOMMIT) == _AUTOCOMMIT
 
+    def may_hide_autocommit(self) -> bool:
+        if hasattr(self.raw, "server_status"):
+            return False
+        if hasattr(self.raw, "get_autocommit"):
+            return bool(self.raw.get_autocommit())
+        return getattr(self.raw, "in_transaction", False) is not True
+
     def may_have_left_transaction(self) -> bool:
         """MySQL leaves one open without autocommit, if the end of a branch has made it start a new binary log."""
         if hasattr(self.raw, "server_status"):

@@ -24,6 +24,8 @@ class DatabaseSession:
     """Whether the library's `commit` is stopped while the connection is enlisted."""
     failed_work = ""
     """Explains the last error, if it may come from work outside of the branch."""
+    may_write_elsewhere = False
+    """Whether the application accepts that the framework commits writes to other databases locally."""
 
     def __init__(self, driver: Driver):
         self.driver = driver

@@ -7,8 +7,7 @@ branch does the first part itself, and later lets SQLAlchemy do the rest.
 from __future__ import annotations
 
 import contextlib
-import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -23,6 +22,7 @@ from ..contract import Refusal
 from ._asyncpg import Asyncpg
 from ._internals import Internals, missing
 from ._libraries import driver_for
+from ._other_engines import ENLISTED, describe_engines, refuse_unseen_writes, refuse_write
 from ._psycopg2 import Psycopg2
 from ._routing import find_writer, route_to_branch
 from ._session import HANDLER_ENDED, DatabaseSession
@@ -81,12 +81,6 @@ def _take_connection(owner: Any) -> Any:
     return owner.connection() if writer is None else owner.connection(bind_arguments={"bind": writer})
 
 
-def _describe_engines(engines: Iterable[Any]) -> str:
-    """A whole URL may contain a password."""
-    names = sorted({f"{engine.name} {engine.url.database or ''}".strip() for engine in engines})
-    return f"an engine of the session that is not enlisted ({', '.join(names)})"
-
-
 def _commit_unless_enlisted(branch: EndHandler, commit: Callable[[], object]) -> object:
     """For the connections beneath SQLAlchemy, which code for COPY often commits."""
     if branch.is_enlisted():
@@ -107,6 +101,7 @@ class SqlAlchemySession(DatabaseSession):
             _FLUSH.require(self._session)
         self._after_commit: Callable[[], object] | None = None
         self._other_engines: set[Any] = set()
+        self._watched: set[Any] = set()
         self._has_deferred_commit = self._had_transaction = False
 
     @classmethod
@@ -182,7 +177,7 @@ class SqlAlchemySession(DatabaseSession):
         if self.needs_flush():
             return "had unflushed objects"
         if others := self._other_connections():
-            return f"had used {_describe_engines(each.engine for each in others)}"
+            return f"had used {describe_engines(each.engine for each in others)}"
         return "" if self._session.autobegin else "had a `begin()` that `autobegin=False` does not let the SDK repeat"
 
     def isolation(self) -> str:
@@ -218,6 +213,7 @@ class SqlAlchemySession(DatabaseSession):
             if session.twophase:
                 self._accept_two_phase(branch)
         self._intercept_end(branch)
+        self._patches.replace(self._connection, ENLISTED, True)
         for raw in (self._connection.connection, unwrap(self.driver.raw)):
             if hasattr(raw, "__dict__") and hasattr(raw, "commit"):
                 self._patches.replace(raw, "commit", partial(_commit_unless_enlisted, branch, raw.commit))
@@ -251,8 +247,11 @@ class SqlAlchemySession(DatabaseSession):
     def _check_engine(self, bind: Any) -> None:
         if bind.engine is not self._connection.engine:
             self._other_engines.add(bind.engine)
-            text = "the session has several engines, and only its default one is enlisted: use one session for each"
-            warnings.warn(text, RuntimeWarning, stacklevel=7)
+        # A write is refused before it is sent, because that engine may have autocommit.
+        is_other_connection = hasattr(bind, "in_transaction") and bind is not self._connection
+        if is_other_connection and not self.may_write_elsewhere and bind not in self._watched:
+            self._watched.add(bind)
+            _listen(self._patches, bind, "before_cursor_execute", lambda *arguments: refuse_write(*arguments))
 
     def _other_connections(self) -> list[Any]:
         """The connections that the session commits locally, after the outcome."""
@@ -309,7 +308,7 @@ class SqlAlchemySession(DatabaseSession):
                 yield self._owner.flush()
             except Exception:
                 if self._other_engines:
-                    self.failed_work = f"the flush failed, here or on {_describe_engines(self._other_engines)}"
+                    self.failed_work = f"the flush failed, here or on {describe_engines(self._other_engines)}"
                 raise
 
     def needs_flush(self) -> bool:
@@ -320,12 +319,14 @@ class SqlAlchemySession(DatabaseSession):
 
     def check_local_work(self) -> Steps[None]:
         for connection in self._other_connections():
-            if connection.dialect.name == "postgresql":
+            if not self.may_write_elsewhere:
+                yield self._call(partial(refuse_unseen_writes, self._session, connection))
+            elif connection.dialect.name == "postgresql":
                 try:
                     for statement in CHECK_LOCAL_WORK:
                         yield self._call(partial(connection.exec_driver_sql, statement))
                 except Exception:
-                    self.failed_work = f"the work failed on {_describe_engines([connection.engine])}"
+                    self.failed_work = f"the work failed on {describe_engines([connection.engine])}"
                     raise
 
     def discard(self) -> Steps[None]:
@@ -372,7 +373,7 @@ class SqlAlchemySession(DatabaseSession):
                 if root is not None and root._state is not _state("PREPARED"):
                     raise
                 if others:
-                    self.failed_work = f"the local commit failed on {_describe_engines(others)}"
+                    self.failed_work = f"the local commit failed on {describe_engines(others)}"
                     with contextlib.suppress(Exception):
                         _blocking(self._owner).close()
                     raise

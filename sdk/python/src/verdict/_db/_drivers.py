@@ -19,6 +19,7 @@ from .._rpc._calls import Steps
 from ._patches import EndHandler, Patches
 
 LIBPQ_IDLE = 0
+_NO_SUCH_SAVEPOINT, _NO_TRANSACTION = 1305, "25P01"
 _CURSOR_PACKAGES = ("psycopg", "pymysql.", "django.")
 
 
@@ -133,6 +134,25 @@ class Driver:
 
     def commits_at_once(self) -> bool:
         """Whether the next statement would run outside of a transaction."""
+        return False
+
+    def may_hide_autocommit(self) -> bool:
+        """Whether `commits_at_once` can be wrong, because the library does not show an open transaction."""
+        return type(self) is Driver and getattr(self.raw, "autocommit", True) is not False
+
+    def lacks_transaction(self) -> Steps[bool]:
+        """Like `commits_at_once`, but asks the server if the library does not tell."""
+        if not self.may_hide_autocommit():
+            return self.commits_at_once()
+        try:
+            yield from self.execute("SAVEPOINT verdict_check")
+            yield from self.execute("RELEASE SAVEPOINT verdict_check")
+        except Exception as error:
+            # pg8000 has the server's fields in a dictionary.
+            fields = error.args[0] if error.args and isinstance(error.args[0], dict) else {}
+            if error_number(error) == _NO_SUCH_SAVEPOINT or _NO_TRANSACTION in (error_code(error), fields.get("C")):
+                return True
+            raise
         return False
 
     def begin(self) -> Steps[None]:

@@ -6,6 +6,8 @@ import re
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from .._core._loopback import is_local_host
+
 _SCHEMES = {"postgres": "postgres", "postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 _EXPECTED = "postgres://…, `host=… dbname=…`, mysql://…, or the path of an SQLite file"
 _LIBPQ = re.compile(r"(^|\s)(host|hostaddr|port|dbname|user|password|passfile|service|sslmode)\s*=")
@@ -18,6 +20,8 @@ class MysqlTls(NamedTuple):
     ca: str | None
     cert: str | None
     key: str | None
+    is_default: bool = False
+    """Whether the server is verified only because it is on another machine."""
 
     @property
     def is_required(self) -> bool:
@@ -65,7 +69,7 @@ def mysql_options(url: str) -> dict[str, Any]:
         "database": unquote(parts.path[1:]),
         "unix_socket": parameters.get("socket"),
         "charset": "utf8mb4",
-        "tls": _mysql_tls(parameters),
+        "tls": _mysql_tls(parameters, is_local="socket" in parameters or is_local_host(parts.hostname)),
     }
 
 
@@ -84,10 +88,11 @@ def _mysql_parameters(query: str) -> dict[str, str]:
     return parameters
 
 
-def _mysql_tls(parameters: dict[str, str]) -> MysqlTls:
+def _mysql_tls(parameters: dict[str, str], *, is_local: bool) -> MysqlTls:
     ca, cert, key = (parameters.get(f"ssl-{name}") for name in ("ca", "cert", "key"))
-    mode = parameters.get("ssl-mode", "VERIFY_CA" if ca else "PREFERRED").upper().replace("-", "_")
-    tls = MysqlTls(mode, ca, cert, key)
+    local_mode = "VERIFY_CA" if ca else "PREFERRED"
+    mode = parameters.get("ssl-mode", local_mode if is_local else "VERIFY_IDENTITY").upper().replace("-", "_")
+    tls = MysqlTls(mode, ca, cert, key, is_default=not is_local and "ssl-mode" not in parameters)
     for is_wrong, text in [
         (mode not in _MYSQL_MODES, f"ssl-mode must be one of {', '.join(_MYSQL_MODES)}"),
         (mode == "VERIFY_CA" and not ca, "ssl-mode=VERIFY_CA needs ssl-ca"),

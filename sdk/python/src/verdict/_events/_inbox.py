@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -15,10 +14,8 @@ from .._event import Event
 from .._rpc._calls import Steps
 from ._counts import Counters, InboxCounts, to_prometheus
 from ._ordering import Applied, Applier, Handler, Order, remember
-from ._outbox import check_names
+from ._outbox import check_names, require_transaction
 from ._privileges import Privileges
-
-_NO_TRANSACTION = "the connection has no open transaction, so a crash would lose the event: begin one first"
 
 
 @dataclass(frozen=True)
@@ -63,7 +60,7 @@ class BaseInbox:
         if window is not None and not isinstance(window, Window):
             raise TypeError(f"the window must be a verdict.Window, got {type(window).__name__}")
         self._consumer, self._window = consumer, window
-        self._counters, self._privileges = Counters(), Privileges(consumer)
+        self._counters, self._privileges = Counters(), Privileges()
 
     def counts(self) -> InboxCounts:
         """What this object has counted, also in transactions that were rolled back."""
@@ -77,15 +74,12 @@ class BaseInbox:
     def _open(self, connection: Any, *, in_transaction: bool = False, **names: str) -> Steps[DatabaseSession]:
         session = yield from open_session(connection, is_async=self._is_async, user="Inbox")
         check_names(session.driver, consumer=self._consumer, **names)
-        if in_transaction and session.driver.commits_at_once():
-            raise ValueError(_NO_TRANSACTION)
+        if in_transaction:
+            yield from require_transaction(session.driver, "a failure would lose the event")
         return session
 
     def _once(self, connection: Any, event: Event) -> Steps[bool]:
-        driver = (yield from self._open(connection, in_transaction=self._is_async)).driver
-        # Released programs may call `Inbox.once` like this.
-        if driver.commits_at_once():
-            warnings.warn(_NO_TRANSACTION, RuntimeWarning, stacklevel=4)
+        driver = (yield from self._open(connection, in_transaction=True)).driver
         return self._counters.record((yield from remember(driver, self._consumer, event)))
 
     def _newer(self, connection: Any, key: str, version: int) -> Steps[bool]:

@@ -122,9 +122,9 @@ class Applier:
             return (yield from self._apply_version(event, event.version))
         if order is Order.ARRIVAL:
             yield from self._lock_key(event.key)
-        mark = self._mark_id if (yield from self._privileges.has(self._db, MARK_ID)) else None
-        if not (yield from mark(event) if mark else remember(self._db, self._consumer, event)):
-            if mark and (yield from self._is_blocked(event)):
+        yield from self._privileges.require(self._db, MARK_ID)
+        if not (yield from self._mark_id(event)):
+            if (yield from self._is_blocked(event)):
                 raise _blocked(event)
             return Applied.BEFORE
         applied = Applied.NOW
@@ -132,11 +132,9 @@ class Applier:
             applied = yield from self._park(event, Order.ANY, "the message has no version")
         elif order is Order.ARRIVAL and (yield from self._next_parked(event.key, None)):
             applied = yield from self._park(event, order, _BEHIND)
-        elif (reason := (yield from self._run_handler(event, mark, is_marked=True))) is not None:
+        elif (reason := (yield from self._run_handler(event, self._mark_id, is_marked=True))) is not None:
             applied = yield from self._park(event, order, reason)
-        if mark:
-            update = f"UPDATE verdict_inbox SET finished = 1 {_OF_ID}"
-            yield from self._db.execute(update, self._consumer, str(event.id))
+        yield from self._db.execute(f"UPDATE verdict_inbox SET finished = 1 {_OF_ID}", self._consumer, str(event.id))
         return applied
 
     def _apply_version(self, event: Event, version: int) -> Steps[Applied]:
@@ -211,21 +209,22 @@ class Applier:
         return applied
 
     def _retry(self, parked: _Parked) -> Steps[bool]:
-        mark = self._park_again if (yield from self._privileges.has(self._db, MARK_PARKED)) else None
+        yield from self._privileges.require(self._db, MARK_PARKED)
         # A redrive of all keys must not repeat the work of a blocked event.
-        reason = _BLOCKED if parked.reason == _BLOCKED else (yield from self._run_handler(parked.event, mark))
+        is_blocked = parked.reason == _BLOCKED
+        reason = _BLOCKED if is_blocked else (yield from self._run_handler(parked.event, self._park_again))
         if reason is not None:
             yield from self._park_again(parked.event, reason)
             self._log_refusal(parked.event, reason)
         return reason is None
 
     def _run_handler(
-        self, event: Event, mark: Callable[[Event], Steps[Any]] | None, *, is_marked: bool = False
+        self, event: Event, mark: Callable[[Event], Steps[Any]], *, is_marked: bool = False
     ) -> Steps[str | None]:
         """If the handler refuses the event, undoes what it has changed and returns the reason."""
 
         def work(_: object) -> Steps[None]:
-            if mark and not is_marked:
+            if not is_marked:
                 yield from mark(event)
             raise_if_error((yield self._handler(self._connection, event)))
 
@@ -238,7 +237,7 @@ class Applier:
                 raise
             # A ROLLBACK has removed the mark. If the later statements have committed by themselves, so do these.
             with contextlib.suppress(Exception):
-                if mark and self._session.has_connection():
+                if self._session.has_connection():
                     yield from self._lock_key(event.key)
                     yield from mark(event)
             raise RuntimeError(f"event {event.id} of key {event.key!r} has failed, because {HANDLER_ENDED}") from error

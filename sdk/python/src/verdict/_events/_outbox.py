@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 import uuid
-import warnings
 import zlib
 from collections.abc import Mapping
 from typing import Any
@@ -42,6 +41,7 @@ class BaseOutbox:
         session = yield from open_session(connection, is_async=self._is_async, user="Outbox")
         driver, event = session.driver, uuid.uuid4()
         check_names(driver, topic=topic, key=key)
+        yield from require_transaction(driver, "the event would be published even if its change fails")
         # The lock on the changed row keeps the events of its key in order, so the change has to come first.
         yield from session.flush()
         row = {
@@ -63,9 +63,10 @@ class BaseOutbox:
     def _count_lanes(self, driver: Driver) -> Steps[int]:
         lanes = yield from _read_lanes(driver)
         if lanes is None:
-            lanes = self._expected or 1
-            text = f"assumed {lanes} as the number of lanes: grant this user SELECT on verdict_relay, which has it"
-            warnings.warn(text, RuntimeWarning, stacklevel=5)
+            # A guess could put the events of a key into two lanes, where they overtake each other.
+            if self._expected is None:
+                raise PermissionError("cannot read the number of lanes: grant this user SELECT on verdict_relay")
+            return self._expected
         if lanes == 0:
             raise RuntimeError("this database has no outbox: run `verdict outbox init`")
         if self._expected not in (None, lanes):
@@ -103,6 +104,14 @@ def _read_lanes(driver: Driver) -> Steps[int | None]:
         if error_number(error) == NO_SUCH_TABLE or "no such table" in str(error):
             return 0
         raise
+
+
+def require_transaction(driver: Driver, danger: str) -> Steps[None]:
+    if (yield from driver.lacks_transaction()):
+        raise ValueError(
+            f"the connection has no open transaction, so {danger}: "
+            "begin one first, as with `connection.transaction()` or Django's `atomic()`"
+        )
 
 
 def check_names(driver: Driver, **names: object) -> None:

@@ -1,10 +1,9 @@
-"""Whether a database user may mark the events of an inbox. The grants of a released program need not allow it."""
+"""Whether a database user may mark the events of an inbox."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .._core._logs import log
 from .._db._drivers import Driver, error_number
 from .._db._mysql import ACCESS_DENIED
 from .._rpc._calls import Steps
@@ -40,23 +39,19 @@ MARK_PARKED = Grant(
 
 
 class Privileges:
-    """Those of one inbox. Each is checked once, when it is first needed."""
+    """Those of one inbox. Each is checked when it is needed, until it is found."""
 
-    def __init__(self, consumer: str):
-        self._consumer = consumer
-        self._known: dict[Grant, bool] = {}
+    def __init__(self) -> None:
+        self._granted: set[Grant] = set()
 
-    def has(self, driver: Driver, grant: Grant) -> Steps[bool]:
-        if driver.dialect == "sqlite":
-            return True
-        if grant not in self._known:
-            is_granted = yield from _check_grant(driver, grant)
-            # Another thread or task may have checked meanwhile.
-            if not is_granted and grant not in self._known:
-                text = "found that the inbox %r cannot block an event whose handler ends the transaction"
-                log.warning(f"{text}: grant its user %s, and restart the process", self._consumer, grant.text)
-            self._known[grant] = is_granted
-        return self._known[grant]
+    def require(self, driver: Driver, grant: Grant) -> Steps[None]:
+        if driver.dialect == "sqlite" or grant in self._granted:
+            return
+        if not (yield from _check_grant(driver, grant)):
+            raise PermissionError(
+                f"the inbox could not block an event whose handler ends the transaction: grant its user {grant.text}"
+            )
+        self._granted.add(grant)
 
 
 def _check_grant(driver: Driver, grant: Grant) -> Steps[bool]:

@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 
+from .._core._loopback import is_local_address
 from .._core._values import describe
 from .._rpc import _api
 from ._running import MAX_CALLS
@@ -34,6 +35,11 @@ _THREADS = 8
 
 class Endpoint:
     def __init__(self, address: str, channels: Any, submit: Callable[[str, Any], tuple[Future[Any], bool]]):
+        if channels.tls is None and not channels.insecure and not is_local_address(address):
+            raise ValueError(
+                f"without TLS, whoever reaches {address} could commit or cancel branches: "
+                "give the client TLS, use `attach`, or pass insecure=True to the client"
+            )
         self._tls, self._submit = channels.tls, submit
         is_traced = hasattr(grpc.server, "__wrapped__") or grpc.server.__module__ != "grpc"
         self._threads = ThreadPoolExecutor(2 * MAX_CALLS if is_traced else _THREADS, "verdict-endpoint")

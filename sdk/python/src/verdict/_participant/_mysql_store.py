@@ -10,6 +10,7 @@ from typing import Any
 
 from .._adapters._mysql_drivers import Mysql
 from .._db._connections import connect_mysql
+from .._db._default_tls import MYSQL_REMEDY, naming_remedy
 from .._db._drivers import error_code, error_number
 from .._db._locations import mysql_options
 from .._db._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
@@ -36,7 +37,7 @@ class MysqlStore:
         self._database = quote(str(self._options["database"]))
         self._pymysql = import_module("pymysql")
         self._idle: list[Any] = []
-        with self._connect() as db:
+        with naming_remedy(MYSQL_REMEDY, is_default=self._options["tls"].is_default), self._connect() as db:
             run(check_server(Mysql(db), for_xa=False))
             if read_format(db) is None or not self._has_tables(db):
                 for statement in read_statements("mysql.sql"):

@@ -16,10 +16,8 @@ The Rust crate has the same table, in rules.rs.
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass
 from enum import IntEnum
-from numbers import Number
 
 from .._core._values import decode_result, describe, encode
 from ..contract import Branch, Done, ReadOnly, Refusal, Settled
@@ -176,14 +174,14 @@ def raise_if_error(answer: object) -> None:
         raise answer
 
 
-def check_answer(answer: object, branch: Branch) -> None:
-    """Reports a returned value that looks like a refusal or a result. Others, such as a lambda's cursor, mean nothing."""
+def read_answer(answer: object, branch: Branch) -> Done | ReadOnly | None:
+    """What the service means by a returned value. Most, such as a lambda's cursor, mean nothing."""
     raise_if_error(answer)
     if answer is False:
-        warnings.warn("returning False does not refuse a branch: raise verdict.Refusal", RuntimeWarning, stacklevel=2)
-    elif branch.is_step and isinstance(answer, dict | list | tuple | str | bytes | Number):
-        text = f"the {type(answer).__name__} that a step has returned is ignored: return verdict.Done(result)"
-        warnings.warn(text, RuntimeWarning, stacklevel=2)
+        raise Refusal("its function returned False: raise verdict.Refusal to give a reason", "RETURNED_FALSE")
+    if branch.is_step and isinstance(answer, dict | list | str):
+        return Done(answer, confirm=True)
+    return answer if isinstance(answer, Done | ReadOnly) else None
 
 
 def encode_result(answer: Answer) -> bytes:

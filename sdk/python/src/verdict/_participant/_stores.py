@@ -14,6 +14,7 @@ from typing import Any
 
 from .._rpc._calls import Steps, run, run_async, with_block
 from .._db._connections import postgres_keepalive
+from .._db._default_tls import POSTGRES_REMEDY, naming_remedy, postgres_tls
 from ._formats import FORMAT, migrate, read_format
 from .._core._logs import log
 from ._rules import Row, State
@@ -178,13 +179,15 @@ class Postgres:
     def __init__(self, url: str):
         import psycopg
 
-        keepalive = postgres_keepalive(psycopg.conninfo.conninfo_to_dict(url))
-        self._psycopg, self._url = psycopg, psycopg.conninfo.make_conninfo(url, **keepalive)
+        given = psycopg.conninfo.conninfo_to_dict(url)
+        keepalive, tls = postgres_keepalive(given), postgres_tls(given)
+        self._psycopg, self._url = psycopg, psycopg.conninfo.make_conninfo(url, **keepalive, **tls)
         self._idle: list[Any] = []
         self._may_prepare = True
         self._is_prepared: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
         try:
-            self._create_tables()
+            with naming_remedy(POSTGRES_REMEDY, is_default=bool(tls)):
+                self._create_tables()
         except BaseException:
             for db in self._idle:
                 db.close()

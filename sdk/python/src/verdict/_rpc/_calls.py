@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 import grpc
 
 from . import _api
-from ._channels import Channels
+from ._channels import EXPOSED_TOKEN, Channels
 from ._dating import OwnXid, XidClock, is_unsent, metadata_of
 from ._holds import Holds
 from .._core._logs import log as _log
@@ -141,6 +141,8 @@ class Router:
         self.nodes = list(nodes or os.environ.get("VERDICT_NODES", "127.0.0.1:7401").split(","))
         self.preferred = random.choice(self.nodes)
         self.members: list[str] = []
+        self.may_call: Callable[[str], bool] = lambda _: True
+        """A member that may not be called is left out: the other nodes forward calls."""
         self.xid_clock = XidClock()
         self.reads_branch_names = False
         """Whether any reply has announced that the cluster looks for the names of open branches."""
@@ -189,16 +191,16 @@ class Router:
         """A refusal lists the members too. The end of a stream names at most the leader: its headers are old."""
         self.learn(dict(error.trailing_metadata() or ()))
         _, detail = read_error(error)
-        if detail and detail.leader_address and detail.leader_address not in self.known():
+        if detail and detail.leader_address and detail.leader_address not in self.nodes + self.members:
             self.members = [*self.members, detail.leader_address]
 
     def known(self) -> list[str]:
         """The configured nodes, then the other members."""
-        return self.nodes + [member for member in self.members if member not in self.nodes]
+        return self.nodes + [member for member in self.members if member not in self.nodes and self.may_call(member)]
 
     def prefer(self, address: str | None) -> bool:
         """Returns whether another node is preferred now."""
-        if not address or address == self.preferred or address in self.suspects:
+        if not address or address == self.preferred or address in self.suspects or not self.may_call(address):
             return False
         self.preferred = address
         return True
@@ -239,6 +241,9 @@ class Calls:
     def __init__(
         self, channels: Channels, router: Router, deadline: float, parent: Calls | None = None, *, name_branches: bool = True
     ):
+        if exposed := [node for node in router.nodes if not channels.may_call(node)]:
+            raise ValueError(EXPOSED_TOKEN.format(", ".join(exposed)))
+        router.may_call = channels.may_call
         self._may_name_branches = name_branches
         self.channels, self.router, self.deadline = channels, router, deadline
         self.probes: Probes = parent.probes if parent else Probes(channels, router)

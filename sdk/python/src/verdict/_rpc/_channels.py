@@ -15,6 +15,7 @@ from typing import Any, Literal
 import grpc
 import grpc.aio
 
+from .._core._loopback import is_local_address
 from ..types import Tls
 from . import _api
 from ._background import Background
@@ -22,6 +23,10 @@ from ._multiplexer import METHODS, CallStream, Multiplexer, failure
 
 Purpose = Literal["calls", "streams", "probes", "holds"]
 """Each has its own channels. Those for probes and holds always block, and those for holds share no connection."""
+
+EXPOSED_TOKEN = (
+    "the token would go to {} without TLS: set VERDICT_CA and VERDICT_SERVER_NAME, or pass insecure=True to the client"
+)
 
 
 def _interrupted() -> grpc.RpcError:
@@ -86,8 +91,8 @@ _REPLACED = -1
 class Channels:
     """The connections of a client, made when they are needed. Each forked process and event loop makes its own."""
 
-    def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False):
-        self.use_proxy = use_proxy
+    def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False, insecure: bool = False):
+        self.use_proxy, self.insecure = use_proxy, insecure
         self.tls = tls or Tls.from_environment()
         self.token = token or os.environ.get("VERDICT_TOKEN")
         self.metadata = (("authorization", f"Bearer {self.token}"),) if self.token else ()
@@ -104,6 +109,10 @@ class Channels:
 
     def drop_credentials(self) -> None:
         self.tls, self.token, self.metadata = None, None, ()
+
+    def may_call(self, node: str) -> bool:
+        """Without TLS, others on the network could read the token."""
+        return not self.token or self.tls is not None or self.insecure or is_local_address(node)
 
     def get(self, node: str, purpose: Purpose = "calls", group: int = 0) -> Any:
         loop = asyncio.get_running_loop() if self._is_async and purpose in ("calls", "streams") else None
@@ -188,6 +197,8 @@ class Channels:
         return {loop for process, loop, called, _ in calls if (process, called) == (os.getpid(), node)}
 
     def _connect(self, node: str, purpose: Purpose, is_async: bool, *, is_shared: bool = True, number: int = 0) -> Any:
+        if not self.may_call(node):
+            raise PermissionError(EXPOSED_TOKEN.format(node))
         library = grpc.aio if is_async else grpc
         options: list[tuple[str, Any]] = [("grpc.keepalive_time_ms", 10_000), ("grpc.max_reconnect_backoff_ms", 1000)]
         options.append(("grpc.enable_http_proxy", int(self.use_proxy)))

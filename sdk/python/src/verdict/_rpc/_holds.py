@@ -28,11 +28,12 @@ _LINGER = 90.0
 _MAX_LINGERING = 1024
 # If threads wait this long for the GIL, holds may come too late, and each retry would be aborted as well.
 _MAX_LAG = 0.1
+_MARK = bytes([0x7F, 0xD1])
 
 
 def marked_xid(now_ms: int, random: bytes) -> uuid.UUID:
     """The mark lets the cluster abort the transaction if its holds stop. `random` has 7 bytes."""
-    return uuid.UUID(bytes=now_ms.to_bytes(6, "big") + bytes([0x7F, 0xD1, 0xB0, 0x1C | random[0] & 3]) + random[1:])
+    return uuid.UUID(bytes=now_ms.to_bytes(6, "big") + _MARK + bytes([0xB0, 0x1C | random[0] & 3]) + random[1:])
 
 
 class Holds:
@@ -71,7 +72,8 @@ class Holds:
 
     def _send_due(self, now: float) -> float:
         for hold, process in self._held.copy().items():
-            may_linger = not hold.has_sessions and now - hold.since < _LINGER and len(self._held) <= _MAX_LINGERING
+            is_for_others = not hold.has_sessions and not hold.has_key
+            may_linger = is_for_others and now - hold.since < _LINGER and len(self._held) <= _MAX_LINGERING
             if process != os.getpid() or (hold.owner() is None and not may_linger):
                 self.remove(hold)
         held = self._held.copy()
@@ -129,7 +131,15 @@ class Hold:
         self.since = 0.0
         self.has_sessions = False
         """Then only the owner can commit."""
+        self.has_key = False
         self._holds, self._has_ended = holds, False
+
+    def cover_key(self) -> bool:
+        """Holds the transaction until its outcome, or until it is dropped. Returns False if holds cannot be relied on."""
+        self.has_key = self.xid.bytes[6:8] == _MARK
+        if self.has_key:
+            self._start()
+        return self.has_key
 
     def hand_out(self) -> None:
         """Other code gets the xid, and may prepare a branch at any time."""

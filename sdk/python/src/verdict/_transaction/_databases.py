@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from .._rpc import _api
 from .._rpc._calls import Calls, Steps
+from ._cancellation import Cancellation
 from ._database_check import find_mismatch
 from ._earlier_work import Setup
 from .._db._drivers import error_code
@@ -360,7 +361,7 @@ def in_parallel(branches: list[DatabaseBranch], step: Callable[[DatabaseBranch],
     return {branch.message.number: result for branch, result in zip(ordered, results, strict=True)}
 
 
-def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
+def collect_votes(branches: list[DatabaseBranch], cancellation: Cancellation) -> Steps[None]:
     """After a refusal no further step begins. Raises if the cluster does not answer the check of a database."""
 
     def refused() -> DatabaseBranch | None:
@@ -374,15 +375,16 @@ def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
             yield from branch.attempt(step)
 
     with_hooks = [branch for branch in branches if branch._session.has_framework()]
-    for hooks in _HOOKS if with_hooks else ():
-        for branch in branches:
-            yield from attempt(branch, hooks)
-        # The hook of one session may add objects to another.
-        for _ in range(_MAX_FLUSHES):
-            for branch in with_hooks:
-                yield from attempt(branch, _flush)
-            if not any(branch._session.needs_flush() for branch in with_hooks if not branch.message.vote):
-                break
+    with cancellation.interruptible():
+        for hooks in _HOOKS if with_hooks else ():
+            for branch in branches:
+                yield from attempt(branch, hooks)
+            # The hook of one session may add objects to another.
+            for _ in range(_MAX_FLUSHES):
+                for branch in with_hooks:
+                    yield from attempt(branch, _flush)
+                if not any(branch._session.needs_flush() for branch in with_hooks if not branch.message.vote):
+                    break
     if in_postgres := [branch for branch in branches if branch._driver.dialect == "postgres"]:
         in_postgres[-1].may_check_late = True
     for branch in branches:
@@ -390,6 +392,7 @@ def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
     for branch in branches:
         if not branch.message.vote and not refused():
             yield from branch.check_database()
+    cancellation.check()
     # Deferred triggers may lock rows. In another order, two transactions could wait for each other in two databases.
     for branch in branches:
         if branch.prepares_in_turn:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import os
@@ -15,6 +16,7 @@ from typing import Any
 from .._rpc import _api
 from .._adapters import _sessions
 from .._rpc._calls import Calls, Steps, millis, run
+from ._cancellation import Cancellation
 from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes, in_parallel
 from .._rpc._dating import OwnXid
 from ._doubtful_ends import check_ends, check_rollbacks, record_settlements
@@ -51,6 +53,7 @@ class BaseTransaction:
         self._branches: list[Any] = []
         self._databases: list[DatabaseBranch] = []
         self._work = Work()
+        self._cancellation = Cancellation()
         self._is_commit_sent = False
         self._rollback_reason: str | None = None
         self._was_aborted_before = False
@@ -148,17 +151,20 @@ class BaseTransaction:
         if self._is_commit_sent or self._decision is not None:
             raise ValueError("commit or rollback was requested: enlist the database in a new transaction")
 
-    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool | None, isolation: str | None) -> Steps[None]:
+    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool | None, isolation: str | None, other_engines: str) -> Steps[None]:
         try:
-            yield from self._add_database(resource, session, guard_commit, isolation)
+            yield from self._add_database(resource, session, guard_commit, isolation, other_engines)
         except Exception:
             self._has_failed_enlist = True
             raise
 
-    def _add_database(self, resource: str, session: Any, guard_commit: bool | None, isolation: str | None) -> Steps[None]:
+    def _add_database(self, resource: str, session: Any, guard_commit: bool | None, isolation: str | None, other_engines: str) -> Steps[None]:
         self._require_open()
+        if other_engines not in ("read", "local"):
+            raise ValueError(f'other_engines is {other_engines!r}: write "read" or "local"')
         level = "" if isolation is None else isolation_level(isolation)
         opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
+        opened.may_write_elsewhere = other_engines == "local"
         if not opened.driver.can_prepare:
             raise TypeError(
                 f"{type_name(opened.driver.raw)} can't prepare a transaction: use psycopg 3 or 2, asyncpg or PyMySQL, "
@@ -188,14 +194,31 @@ class BaseTransaction:
     def _begin_steps(self, key: str, timeout: float, *, may_renew: bool = True) -> Steps[None]:
         self._fix_xid()
         request = _api.message("BeginRequest")(xid=self._hold.xid.bytes, key=key, timeout_ms=millis(timeout), session=self._session)
-        found = status((yield from self._calls.start(self._work, (), "Begin", request, own=self._own)))
+        request.sends_holds = bool(key) and self._hold.cover_key()
+        try:
+            found = status((yield from self._calls.start(self._work, (), "Begin", request, own=self._own)))
+        except BaseException as error:
+            self._hold.end()
+            may_have_begun = not isinstance(error, Refused) and not (self._own and self._own.is_unused())
+            if may_have_begun and not isinstance(error, GeneratorExit):
+                yield from self._cancel_begin_steps()
+            raise
         if self._own and self._own.abort:
+            self._hold.end()
             if not may_renew:
                 raise Aborted(decision(self._own.abort), found.xid)
             self._make_xid()
             yield from self._begin_steps(key, timeout, may_renew=False)
         elif found.xid != self._hold.xid:
+            self._hold.end()
             raise Existing(found)
+
+    def _cancel_begin_steps(self) -> Steps[None]:
+        """Frees the key at once. If the call gets lost, the end of the holds does that."""
+        request = _api.message("RollbackRequest")(xid=self._hold.xid.bytes, reason="its begin had no reply")
+        # OSError: the files for TLS are being replaced. ValueError: the client was closed meanwhile.
+        with contextlib.suppress(OSError, ValueError):
+            yield from self._calls.call_once("Transactions", "Rollback", request)
 
     def _begin_atomic_steps(self, key: str | None, timeout: float) -> Steps[None]:
         if key == "":
@@ -269,7 +292,14 @@ class BaseTransaction:
         return outcome
 
     def _request_commit(self) -> Steps[Any]:
-        yield from collect_votes(self._databases)
+        try:
+            # A repeated commit may have taken effect before.
+            yield from collect_votes(self._databases, Cancellation() if self._is_commit_sent else self._cancellation)
+        except asyncio.CancelledError as error:
+            with contextlib.suppress(Refused, Unknown, OSError):
+                yield from self._rollback_steps("its task was cancelled")
+            self._report_doubt(self._cancellation.error or error)
+            raise
         branches = [*self._branches, *[database.message for database in self._databases]]
         timeout = self._vote_timeout
         request = _api.message("CommitRequest")(

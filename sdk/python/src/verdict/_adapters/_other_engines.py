@@ -1,0 +1,47 @@
+"""A session of SQLAlchemy commits its other engines outside of the transaction, so they may only read."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any
+
+ENLISTED = "_verdict_is_enlisted"
+"""An attribute of a connection while it is in a branch."""
+
+_WRITE = re.compile(r"(\s|/\*.*?\*/|--[^\n]*\n)*(INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE)\b", re.I | re.S)
+# A read with FOR UPDATE has a transaction number too, but no such lock.
+_FIND_WRITE = """SELECT 1 WHERE pg_current_xact_id_if_assigned() IS NOT NULL AND EXISTS (SELECT FROM pg_locks
+    WHERE pid = pg_backend_pid() AND locktype = 'relation' AND mode NOT IN ('AccessShareLock', 'RowShareLock'))"""
+
+
+def describe_engines(engines: Iterable[Any]) -> str:
+    """A whole URL may contain a password."""
+    names = sorted({f"{engine.name} {engine.url.database or ''}".strip() for engine in engines})
+    return f"an engine of the session that is not enlisted ({', '.join(names)})"
+
+
+def _refusal(connection: Any) -> ValueError:
+    return ValueError(
+        f"a write to {describe_engines([connection.engine])} would commit outside of the transaction: "
+        'enlist one session for each engine, or pass other_engines="local" to `enlist_database`'
+    )
+
+
+def refuse_write(connection: Any, _cursor: object, sql: str, _values: object, context: Any, _is_many: bool) -> None:
+    """A listener of `before_cursor_execute`."""
+    is_write = getattr(context, "is_crud", False) or _WRITE.match(sql)
+    if is_write and not getattr(connection, ENLISTED, False):
+        raise _refusal(connection)
+
+
+def refuse_unseen_writes(session: Any, connection: Any) -> None:
+    """For those from before the session was enlisted, and in PostgreSQL for those of functions."""
+    if connection.dialect.name == "postgresql":
+        has_written = connection.exec_driver_sql(_FIND_WRITE).first() is not None
+    else:
+        root = session.get_transaction()
+        flushed = {state.mapper for kind in ("_new", "_dirty", "_deleted") for state in getattr(root, kind, ())}
+        has_written = any(session.get_bind(mapper).engine is connection.engine for mapper in flushed)
+    if has_written and not getattr(connection, ENLISTED, False):
+        raise _refusal(connection)

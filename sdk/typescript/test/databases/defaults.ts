@@ -1,0 +1,161 @@
+/** What the package refuses without being told to. */
+
+import assert from "node:assert/strict";
+import { join } from "node:path";
+import { describe, test } from "node:test";
+import * as grpc from "@grpc/grpc-js";
+import Database from "better-sqlite3";
+import { drizzle } from "drizzle-orm/node-postgres";
+import mysql from "mysql2/promise";
+import pg from "pg";
+import {
+  type AnyDatabase, BranchTable, Client, type Driver, Inbox, MysqlResource, Outbox, Participants, PostgresResource,
+} from "verdict-client";
+import { eventOf } from "../messages.js";
+import { execute } from "../servers.js";
+import { LIMIT, bankUrl, client, column, createDatabase, mysqlPool, postgresPool, servers, shopUrl, stepCall } from "./shared.js";
+
+const EVENT = { key: "k", payload: {} };
+const ROWS = `SELECT (SELECT count(*) FROM verdict_inbox) + (SELECT count(*) FROM verdict_outbox)
+  + (SELECT count(*) FROM verdict_inbox_key) + (SELECT count(*) FROM verdict_inbox_log)`;
+/** It is no loopback address, but a connection to it stays on this machine. */
+const NOT_LOOPBACK = "0.0.0.0";
+const nothing = async () => undefined;
+
+async function withOutbox(beside: string, name: string): Promise<string> {
+  const url = await createDatabase(beside, name);
+  servers.operate(url, "outbox", "init");
+  return url;
+}
+
+async function assertNeedsTransaction(db: AnyDatabase): Promise<void> {
+  const inbox = new Inbox("careless");
+  const calls = [
+    () => inbox.once(db as pg.Client, eventOf("k")), () => inbox.apply(db, eventOf("k"), "any", () => undefined),
+    () => inbox.newer(db, "k", 1), () => inbox.advance(db, "log", 0, 1), () => new Outbox().add(db as pg.Client, "t", EVENT),
+  ];
+  for (const call of calls) await assert.rejects(async () => await call(), /no open transaction.*run BEGIN/);
+}
+
+/** A node that answers Get, and names a leader. */
+async function startPointer(leader: string, onCall: () => void): Promise<{ server: grpc.Server; port: number }> {
+  const [server, asIs] = [new grpc.Server(), (bytes: Buffer) => bytes];
+  const get: grpc.handleUnaryCall<Buffer, Buffer> = (call, reply) => {
+    onCall();
+    call.sendMetadata(grpc.Metadata.fromHttp2Headers({ "verdict-leader-address": leader, "verdict-members": leader }));
+    reply(null, call.request);
+  };
+  server.register("/verdict.v1.Transactions/Get", get, asIs, asIs, "unary");
+  const port = await new Promise<number>((resolve) => {
+    server.bindAsync("127.0.0.1:0", grpc.ServerCredentials.createInsecure(), (_error, bound) => resolve(bound));
+  });
+  return { server, port };
+}
+
+describe("defaults", LIMIT, () => {
+  test("inbox and outbox need a transaction", async (context) => {
+    const [postgresUrl, mysqlUrl] = [await withOutbox(bankUrl, "careless"), await withOutbox(shopUrl, "careless")];
+    const file = join(servers.folder, "careless.db");
+    servers.operate(file, "outbox", "init");
+    const [postgres, maria, sqlite] = [new pg.Client(postgresUrl), await mysql.createConnection(mysqlUrl), new Database(file)];
+    await postgres.connect();
+    context.after(() => Promise.all([postgres.end(), maria.end(), sqlite.close()]));
+    // It does not show whether it has a transaction.
+    const own: Driver = {
+      dialect: "postgres",
+      run: (sql, values) => postgres.query(sql, values).then(({ rows, rowCount }) => ({ rows, changed: rowCount ?? 0 })),
+    };
+    for (const db of [postgres, drizzle(postgres), own, maria, sqlite]) await assertNeedsTransaction(db);
+    assert.throws(() => new Inbox("careless").once(postgresPool(postgresUrl), eventOf("k")), /outside your transaction/);
+    assert.deepEqual([await column(postgresUrl, ROWS), await column(mysqlUrl, ROWS), sqlite.prepare(ROWS).pluck().get()], [["0"], ["0"], 0]);
+
+    const cases = [
+      { db: own, url: postgresUrl, send: (sql: string) => postgres.query(sql) },
+      { db: maria, url: mysqlUrl, send: (sql: string) => maria.query(sql) },
+    ];
+    for (const { db, url, send } of cases) {
+      const [inbox, event] = [new Inbox("careful"), eventOf("k")];
+      // Neither call may wait for its check, and then write after the ROLLBACK.
+      const calls = [send("BEGIN"), inbox.once(db, event).then(nothing), new Outbox().add(db, "t", EVENT)];
+      await Promise.all([...calls, send("ROLLBACK")]);
+      assert.deepEqual(await column(url, ROWS), ["0"]);
+      await send("BEGIN");
+      assert.deepEqual([await inbox.once(db, event), await inbox.once(db, event)], [true, false]);
+      await new Outbox().add(db, "t", EVENT);
+      await send("COMMIT");
+      assert.deepEqual(await column(url, ROWS), ["2"]);
+    }
+  });
+
+  for (const beside of [bankUrl, shopUrl]) {
+    test(`${new URL(beside).protocol} inbox and outbox need their grants`, async () => {
+      const url = await withOutbox(beside, "granted");
+      await execute(url, "CREATE USER narrow; GRANT INSERT ON verdict_outbox TO narrow; GRANT INSERT ON verdict_inbox TO narrow");
+      const narrow = url.replace(/\/\/\w+/, "//narrow");
+      const db = beside === bankUrl ? await postgresPool(narrow).connect() : await mysqlPool(narrow).getConnection();
+      const send = (sql: string) => (db as pg.PoolClient).query(sql);
+      try {
+        await send("BEGIN");
+        await assert.rejects(new Outbox().add(db, "t", EVENT), /grant this user SELECT on verdict_relay/);
+        await assert.rejects(new Inbox("narrow").apply(db, eventOf("k"), "any", nothing), /grant this user SELECT on verdict_inbox/);
+        await new Outbox(1).add(db, "t", EVENT);
+        await send("COMMIT");
+      } finally {
+        db.release();
+      }
+      assert.deepEqual(await column(url, ROWS), ["1"]);
+    });
+  }
+
+  test("false from reserve refuses the branch", async () => {
+    const url = await createDatabase(bankUrl, "sold_out");
+    await execute(url, "CREATE TABLE seat (number int)");
+    const reserve = async (db: pg.Client) => (await db.query("INSERT INTO seat VALUES (7)")).rowCount === 0;
+    const table = await BranchTable.open(postgresPool(url), { reserve: reserve as never, confirm: nothing, cancel: nothing });
+    const reply = await table.prepare({ ...stepCall(), step: undefined } as never);
+    assert.deepEqual([reply.vote, reply.reason?.sourceCode, await column(url, "SELECT 1 FROM seat")], ["REFUSED", "RETURNED_FALSE", []]);
+  });
+
+  test("a hung transfer is aborted by the cluster's timeout", async (context) => {
+    const resources = { bank: await createDatabase(bankUrl, "hung"), shop: await createDatabase(shopUrl, "hung") };
+    const create = "CREATE TABLE account (id int PRIMARY KEY, balance int); INSERT INTO account VALUES (1, 100)";
+    for (const url of Object.values(resources)) await execute(url, create);
+    const own = new Client({ nodes: await servers.startCluster(resources, '[timeouts]\ntransaction = "2s"') });
+    context.after(() => own.close());
+    const bank = new PostgresResource(own, "bank", postgresPool(resources.bank));
+    const shop = await MysqlResource.open(own, "shop", mysqlPool(resources.shop));
+    const hung = own.atomic(async (transfer) => {
+      await (await bank.enlist(transfer)).query("UPDATE account SET balance = balance - 5 WHERE id = 1");
+      await (await shop.enlist(transfer)).query("UPDATE account SET balance = balance + 5 WHERE id = 1");
+      // This waits until the cluster has freed the rows.
+      for (const url of Object.values(resources)) assert.deepEqual(await column(url, "SELECT balance FROM account FOR UPDATE"), ["100"]);
+    });
+    await assert.rejects(hung, { name: "Aborted", message: /timeouts\.transaction/ });
+  });
+
+  test("without TLS, no token goes beyond loopback", async (context) => {
+    const nodes = ["localhost:7401", "127.8.0.1:7401", "[::1]:7401", "192.0.2.1:7401"];
+    assert.throws(() => new Client({ nodes, token: "secret" }), /go to 192.0.2.1:7401 without TLS.*insecure: true/);
+    await new Client({ nodes, token: "secret", insecure: true }).close();
+    for (const insecure of [false, true]) {
+      let hasCalledLeader = false;
+      const leader = await startPointer("", () => (hasCalledLeader = true));
+      const follower = await startPointer(`${NOT_LOOPBACK}:${leader.port}`, () => undefined);
+      const own = new Client({ nodes: [`127.0.0.1:${follower.port}`], token: "secret", insecure });
+      context.after(() => Promise.all([own.close(), leader.server.forceShutdown(), follower.server.forceShutdown()]));
+      for (let calls = 0; calls < 2; calls++) await own.get(client.transaction().xid);
+      assert.equal(hasCalledLeader, insecure);
+    }
+  });
+
+  test("without TLS, no participant listens beyond loopback", async (context) => {
+    // The port is taken, so that nothing ever listens there.
+    const { server, port } = await startPointer("", () => undefined);
+    context.after(() => server.forceShutdown());
+    for (const insecure of [false, true]) {
+      const participants = new Participants(new Client({ insecure }), {});
+      await assert.rejects(participants.listen(`${NOT_LOOPBACK}:${port}`), insecure ? /EADDRINUSE/ : /without TLS.*insecure: true/);
+      await participants.stop();
+    }
+  });
+});
