@@ -64,7 +64,7 @@ func (s *Server) Serve(listener net.Listener) error {
 	address, isTCP := listener.Addr().(*net.TCPAddr)
 	if isTCP && !address.IP.IsLoopback() && s.client.tls == nil && !s.client.isInsecure {
 		listener.Close()
-		return invalid("without TLS, whoever reaches %v could commit or cancel branches: set Config.TLS, use Attach, or set Config.Insecure", address)
+		return invalid("without TLS, any program that reaches %v could commit or cancel branches: set Config.TLS, use Attach, or set Config.Insecure", address)
 	}
 	return s.inner.Serve(listener, s.client.tls)
 }

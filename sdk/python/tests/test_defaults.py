@@ -89,13 +89,20 @@ class Databases(BranchTest):
             order.add("seats", "7")
         self.assertEqual((raised.exception.decision.source_code, self.balances()), ("RETURNED_FALSE", (100, 100)))
 
-    def test_what_a_step_returns_is_its_result(self) -> None:
-        table = verdict.BranchTable(self.postgres.url, lambda *_: {"seat": 7}, nothing, nothing)
-        self.addCleanup(table.close)
-        self.enterContext(verdict.Participants(self.client, {"seats": table})).attach()
-        saga = self.client.saga()
-        saga.step("seats", {})
-        self.assertEqual(saga.run().results, {1: {"seat": 7}})
+    def test_two_resources_need_a_branch_table_each(self) -> None:
+        def table(url: str) -> verdict.BranchTable:
+            return self.enterContext(contextlib.closing(verdict.BranchTable(url, nothing, nothing, nothing)))
+
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.mariadb.sql("CREATE DATABASE apart")
+        for together, apart in [
+            (self.postgres.url, self.postgres.url.replace("/bank", "/shop")),
+            (self.mariadb.url, self.mariadb.url.replace("/shop", "/apart")),
+            (f"{folder}/together.db", f"{folder}/apart.db"),
+        ]:
+            with self.assertRaisesRegex(ValueError, "seats and wallet.*own database or schema"):
+                verdict.Participants(self.client, {"seats": table(together), "wallet": table(together)}).stop()
+            verdict.Participants(self.client, {"seats": table(together), "wallet": table(apart)}).stop()
 
     def test_a_hung_transfer_is_aborted(self) -> None:
         resources = {"bank": self.postgres.url, "shop": self.mariadb.url}

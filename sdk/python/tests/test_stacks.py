@@ -479,11 +479,11 @@ class Stacks(BranchTest):
             applied = verdict.Inbox("returned").apply(db, new_event(), verdict.Order.ANY, handle)
         self.assertEqual((applied, self.postgres.state()), (verdict.Applied.PARKED, (100, 0)))
 
-    def test_an_ignored_answer_warns(self):
-        for payload, advice in [(b"false", "raise verdict.Refusal"), (b"bare", "return verdict.Done")]:
-            (saga := self.client.saga()).step("seats", payload)
-            with self.assertWarnsRegex(RuntimeWarning, advice):
-                self.assertTrue(saga.run())
+    def test_false_refuses_a_step_and_a_bare_value_is_its_result(self):
+        (refused := self.client.saga()).step("seats", b"false")
+        self.assertEqual(refused.run().decision.source_code, "RETURNED_FALSE")
+        (bare := self.client.saga()).step("seats", b"bare")
+        self.assertEqual(bare.run().results, {1: {"seat": 7}})
 
     def test_the_transfer_of_the_readme(self):
         readme = (ROOT / "sdk/python/README.md").read_text()

@@ -93,6 +93,7 @@ export class Participants {
     private readonly participants: Record<string, Participant>,
     private readonly options: ParticipantsOptions = {},
   ) {
+    requireOwnTables(participants);
     for (const [resource, participant] of Object.entries(participants)) void this.#inquire(resource, participant);
   }
 
@@ -114,7 +115,7 @@ export class Participants {
   async listen(address: string, tls: EndpointTls | undefined = this.#clientTls()): Promise<number> {
     if (!tls && !this.client.caller.insecure && !isLocal(address)) {
       const remedy = "give the client TLS, use attach(), or pass insecure: true to the client";
-      throw new TypeError(`without TLS, whoever reaches ${address} could commit or cancel branches: ${remedy}`);
+      throw new TypeError(`without TLS, any program that reaches ${address} could commit or cancel branches: ${remedy}`);
     }
     const server = new grpc.Server();
     const handler = (name: Call): grpc.handleUnaryCall<Message, Message> => async (call, reply) => {
@@ -390,6 +391,19 @@ function keyOf({ xid, number }: BranchId): string {
 /** Whether a certificate belongs to a node of the cluster. */
 function isNode(names: string | undefined): boolean {
   return /(^|, )URI:spiffe:\/\/[^/,]+\/node\/[0-9]+(,|$)/.test(names ?? "");
+}
+
+/** Each would confirm and cancel the other's branches with its own functions. */
+function requireOwnTables(participants: Record<string, Participant & { tablePlace?: string }>): void {
+  const users = new Map<string, string>();
+  for (const [resource, participant] of Object.entries(participants)) {
+    if (participant.tablePlace === undefined) continue;
+    const first = users.get(participant.tablePlace) ?? resource;
+    if (participants[first] !== participant) {
+      throw new TypeError(`${first} and ${resource} share a branch table: give each its own database or schema`);
+    }
+    users.set(participant.tablePlace, first);
+  }
 }
 
 function serverCredentials({ ca, cert, key }: EndpointTls): grpc.ServerCredentials {

@@ -41,6 +41,8 @@ export interface LockedBranch {
 
 /** The tables `verdict_branch` and `verdict_stamp` of a database. */
 export interface Store {
+  /** The same for all stores with the same table. */
+  readonly place: string;
   /** Runs `work` in a local transaction that locks the branch. It must save the branch, or throw, which rolls back. */
   transaction<T>(branch: BranchId, work: (locked: LockedBranch) => Work<T>): Promise<T>;
   /** Makes the cluster and the incarnation of a message durable, after all transactions that have read the older ones. */

@@ -87,25 +87,20 @@ describe("defaults", LIMIT, () => {
     }
   });
 
-  for (const beside of [bankUrl, shopUrl]) {
-    test(`${new URL(beside).protocol} inbox and outbox need their grants`, async () => {
-      const url = await withOutbox(beside, "granted");
-      await execute(url, "CREATE USER narrow; GRANT INSERT ON verdict_outbox TO narrow; GRANT INSERT ON verdict_inbox TO narrow");
-      const narrow = url.replace(/\/\/\w+/, "//narrow");
-      const db = beside === bankUrl ? await postgresPool(narrow).connect() : await mysqlPool(narrow).getConnection();
-      const send = (sql: string) => (db as pg.PoolClient).query(sql);
-      try {
-        await send("BEGIN");
-        await assert.rejects(new Outbox().add(db, "t", EVENT), /grant this user SELECT on verdict_relay/);
-        await assert.rejects(new Inbox("narrow").apply(db, eventOf("k"), "any", nothing), /grant this user SELECT on verdict_inbox/);
-        await new Outbox(1).add(db, "t", EVENT);
-        await send("COMMIT");
-      } finally {
-        db.release();
-      }
-      assert.deepEqual(await column(url, ROWS), ["1"]);
-    });
-  }
+  test("two resources need a branch table each", async () => {
+    const handler = { reserve: nothing, confirm: nothing, cancel: nothing };
+    const opens = [
+      (name: string) => BranchTable.open(postgresPool(bankUrl.replace(/\w+$/, name)), handler),
+      (name: string) => BranchTable.open(mysqlPool(shopUrl.replace(/\w+$/, name)), handler),
+      (name: string) => BranchTable.open(new Database(join(servers.folder, name)), { reserve() {}, confirm() {}, cancel() {} }),
+    ];
+    for (const beside of [bankUrl, shopUrl]) for (const name of ["together", "apart"]) await createDatabase(beside, name);
+    for (const open of opens) {
+      const [seats, wallet, apart] = [await open("together"), await open("together"), await open("apart")];
+      assert.throws(() => void new Participants(client, { seats, wallet }).stop(), /seats and wallet.*own database or schema/);
+      await new Participants(client, { seats, apart }).stop();
+    }
+  });
 
   test("false from reserve refuses the branch", async () => {
     const url = await createDatabase(bankUrl, "sold_out");

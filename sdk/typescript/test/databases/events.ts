@@ -147,7 +147,12 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
     test("a writer takes the lanes from the database, and writes only rows that can be read", async () => {
       const add = async (outbox: Outbox, more: object = {}) => {
         const event: NewEvent = { key: "123456789", payload: { id: LARGE }, ...more };
-        return outbox.add(main.db as pg.Client, ODD, event);
+        await main.sql("BEGIN");
+        try {
+          return await outbox.add(main.db as pg.Client, ODD, event);
+        } finally {
+          await main.sql("COMMIT");
+        }
       };
       for (const lanes of [1, 4]) await assert.rejects(add(new Outbox(lanes)), /has 3 lanes/);
       for (const more of [{ headers: { a: "\udcff" } }, { headers: new Map() }, { key: "\udcff" }, { version: 1.5 }]) {
@@ -163,56 +168,45 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
 
     const skip = !server && "needs a database server";
 
-    test("a writer that may not read the lanes warns, and uses its own number", { skip }, async (context) => {
-      const warning = context.mock.method(process, "emitWarning", () => undefined);
-      // Each text is warned of once, so the servers get different numbers.
-      const [user, lanes] = name === "MariaDB" ? ["writer@'127.0.0.1'", undefined] : ["writer", 3];
+    test("a writer that may not read the lanes needs their number", { skip }, async () => {
+      const user = name === "MariaDB" ? "writer@'127.0.0.1'" : "writer";
       await main.sql(`CREATE USER ${user}`);
       await main.sql(`GRANT INSERT ON verdict_outbox TO ${user}`);
       if (name === "PostgreSQL") await main.sql("GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO writer");
       const writer = await connect(url.replace(/\w+@/, "writer@"));
-      await committed(writer, () => new Outbox(lanes).add(writer.db as pg.Client, "denied", { key: "123456789", payload: 1 }));
-      assert.deepEqual(await values("SELECT lane FROM verdict_outbox WHERE topic = 'denied'"), [lanes ? "2" : "0"]);
-      assert.match(String(warning.mock.calls[0]?.arguments[0]), /grant this user SELECT on verdict_relay/);
+      const add = (outbox: Outbox) => outbox.add(writer.db as pg.Client, "denied", { key: "123456789", payload: 1 });
+      await committed(writer, () => assert.rejects(add(new Outbox()), /grant this user SELECT on verdict_relay/));
+      await committed(writer, () => add(new Outbox(3)));
+      assert.deepEqual(await values("SELECT lane FROM verdict_outbox WHERE topic = 'denied'"), ["2"]);
     });
 
-    // The least that release 0.1.2 needs for these events. In PostgreSQL and MySQL, FOR UPDATE needs a privilege to write.
+    // In PostgreSQL and MySQL, FOR UPDATE needs a privilege to write.
     const keys = "SELECT, INSERT, UPDATE ON verdict_inbox_key";
     const locks = name === "MariaDB" && MYSQL === "mariadb" ? "SELECT" : "SELECT, UPDATE";
     const roles: [order: Order, grants: string[], missing: RegExp | undefined][] = [
-      ["any", ["INSERT ON verdict_inbox"], /SELECT on verdict_inbox, UPDATE on verdict_inbox, SELECT on verdict_inbox_parked,/],
-      ["any", ["SELECT, INSERT ON verdict_inbox", "SELECT ON verdict_inbox_parked"], /user UPDATE on verdict_inbox,/],
-      ["any", ["SELECT, INSERT, UPDATE ON verdict_inbox"], /user SELECT on verdict_inbox_parked,/],
-      ["arrival", ["INSERT ON verdict_inbox", keys, `${locks} ON verdict_inbox_parked`], /user SELECT on verdict_inbox, UPDATE on verdict_inbox,/],
+      ["any", ["INSERT ON verdict_inbox"], /SELECT on verdict_inbox, UPDATE on verdict_inbox, SELECT on verdict_inbox_parked$/],
+      ["any", ["SELECT, INSERT ON verdict_inbox", "SELECT ON verdict_inbox_parked"], /user UPDATE on verdict_inbox$/],
+      ["any", ["SELECT, INSERT, UPDATE ON verdict_inbox"], /user SELECT on verdict_inbox_parked$/],
+      ["arrival", ["INSERT ON verdict_inbox", keys, `${locks} ON verdict_inbox_parked`], /user SELECT on verdict_inbox, UPDATE on verdict_inbox$/],
       name === "MariaDB"
-        ? ["version", [keys, "SELECT, INSERT, DELETE ON verdict_inbox_parked"], /user UPDATE on verdict_inbox_parked,/]
+        ? ["version", [keys, "SELECT, INSERT, DELETE ON verdict_inbox_parked"], /user UPDATE on verdict_inbox_parked$/]
         : ["version", [keys, "SELECT, INSERT, UPDATE, DELETE ON verdict_inbox_parked"], undefined],
     ];
     for (const [index, [order, grants, missing]] of roles.entries()) {
-      test(`a consumer that may not mark events applies them: ${order}, ${grants.join("; ")}`, { skip }, async (context) => {
-        const warning = context.mock.method(process, "emitWarning", () => undefined);
+      test(`a consumer needs the privileges for its marks: ${order}, ${grants.join("; ")}`, { skip }, async () => {
         const role = `consumer${index}`;
         const user = name === "MariaDB" ? `${role}@'127.0.0.1'` : role;
         await main.sql(`CREATE USER ${user}`);
         for (const grant of [...grants, "INSERT ON effect"]) await main.sql(`GRANT ${grant} TO ${user}`);
         const [own, on] = [new Inbox(`${role} of ${name}`), await connect(url.replace(/\w+@/, `${role}@`))];
         const [second, first] = numbered("k", 2, 1) as [Event, Event];
-        const results = await committed(on, async () => {
-          await on.sql("INSERT INTO effect VALUES (0, 'earlier')");
-          const each = [];
-          for (const event of [second, first, second]) each.push(await own.apply(on.db, event, order, handler(on)));
-          return each;
-        });
-        const expected = order === "version" ? [["parked", "1", "2"], []] : [["now", "2", "1"], ["1", "1"]];
-        assert.deepEqual([results[0], ...(await effects()).slice(1)], expected[0]);
-        assert.deepEqual([results.slice(1), await values("SELECT finished FROM verdict_inbox")], [["now", "before"], expected[1]]);
-        assert.equal(warning.mock.callCount(), missing ? 1 : 0);
-        if (missing) assert.match(String(warning.mock.calls[0]?.arguments[0]), missing);
-        if (order === "version") return;
-        // The event must not count as applied after its handler's ROLLBACK.
+        const deliver = async () => {
+          for (const event of [second, first]) await own.apply(on.db, event, order, handler(on));
+        };
         await on.sql("BEGIN");
-        await assert.rejects(async () => own.apply(on.db, eventOf("k"), order, () => on.sql("ROLLBACK")), /ended the transaction/);
-        assert.deepEqual(await values("SELECT finished FROM verdict_inbox"), ["1", "1"]);
+        await (missing ? assert.rejects(deliver(), missing) : deliver());
+        await on.sql(missing ? "ROLLBACK" : "COMMIT");
+        assert.deepEqual(await effects(), missing ? [] : ["1", "2"]);
       });
     }
 
@@ -251,19 +245,19 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
     });
 
     test("apply records nothing outside a transaction", async () => {
-      await assert.rejects(async () => inbox.apply(main.db, eventOf("k"), "any", handler(main)), /needs an open transaction/);
+      await assert.rejects(async () => inbox.apply(main.db, eventOf("k"), "any", handler(main)), /no open transaction/);
       assert.deepEqual(await values("SELECT id FROM verdict_inbox"), []);
     });
 
     test("versions and offsets are exact", async () => {
       const { db } = main;
       for (const [version, isNew] of [[0, true], [LARGE - 1n, true], [LARGE, true], [LARGE, false], [5, false]] as const) {
-        assert.equal(await inbox.newer(db, "k", version), isNew);
+        assert.equal(await committed(main, () => inbox.newer(db, "k", version)), isNew);
       }
       assert.deepEqual(await apply("version", [2n, 1n].map((n) => eventOf("k", LARGE + n, `${n}`))), ["parked", "now"]);
       assert.deepEqual([await effects(), await inbox.position(db, "log")], [["1", "2"], 0n]);
       for (const [from, to, moves] of [[0, 7, true], [0, 8, false], [7, LARGE, true], [LARGE - 1n, 9, false]] as const) {
-        assert.equal(await inbox.advance(db, "log", from, to), moves);
+        assert.equal(await committed(main, () => inbox.advance(db, "log", from, to)), moves);
       }
       assert.equal(await inbox.position(db, "log"), LARGE);
       await assert.rejects(async () => inbox.advance(db, "log", 0, 2 ** 53), RangeError);

@@ -35,13 +35,16 @@ def refuse_write(connection: Any, _cursor: object, sql: str, _values: object, co
         raise _refusal(connection)
 
 
-def refuse_unseen_writes(session: Any, connection: Any) -> None:
+def refuse_unseen_writes(connection: Any, *, was_in_use: bool) -> None:
     """For those from before the session was enlisted, and in PostgreSQL for those of functions."""
+    if getattr(connection, ENLISTED, False):
+        return
     if connection.dialect.name == "postgresql":
-        has_written = connection.exec_driver_sql(_FIND_WRITE).first() is not None
-    else:
-        root = session.get_transaction()
-        flushed = {state.mapper for kind in ("_new", "_dirty", "_deleted") for state in getattr(root, kind, ())}
-        has_written = any(session.get_bind(mapper).engine is connection.engine for mapper in flushed)
-    if has_written and not getattr(connection, ENLISTED, False):
-        raise _refusal(connection)
+        if connection.exec_driver_sql(_FIND_WRITE).first() is not None:
+            raise _refusal(connection)
+    # sqlite3 begins a transaction with the first write. MariaDB and MySQL do not show whether theirs has written.
+    elif was_in_use and getattr(connection.connection.driver_connection, "in_transaction", True):
+        raise ValueError(
+            f"{describe_engines([connection.engine])} had an open transaction, which may have written: "
+            'commit before `enlist_database`, or pass it other_engines="local"'
+        )

@@ -102,6 +102,7 @@ class SqlAlchemySession(DatabaseSession):
         self._after_commit: Callable[[], object] | None = None
         self._other_engines: set[Any] = set()
         self._watched: set[Any] = set()
+        self._used_before: list[Any] = []
         self._has_deferred_commit = self._had_transaction = False
 
     @classmethod
@@ -201,6 +202,7 @@ class SqlAlchemySession(DatabaseSession):
         binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
         for bind in [*binds.values(), *getattr(session.get_transaction(), "_connections", ())]:
             self._check_engine(bind)
+        self._used_before = self._other_connections()
         if self._owner.in_nested_transaction():
             raise ValueError("enlist the session outside of `begin_nested()`: a branch is a whole transaction")
         # A session may choose an engine for each statement, as that of Flask-SQLAlchemy does.
@@ -320,7 +322,7 @@ class SqlAlchemySession(DatabaseSession):
     def check_local_work(self) -> Steps[None]:
         for connection in self._other_connections():
             if not self.may_write_elsewhere:
-                yield self._call(partial(refuse_unseen_writes, self._session, connection))
+                yield self._call(partial(refuse_unseen_writes, connection, was_in_use=connection in self._used_before))
             elif connection.dialect.name == "postgresql":
                 try:
                     for statement in CHECK_LOCAL_WORK:

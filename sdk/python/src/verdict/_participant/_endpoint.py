@@ -37,7 +37,7 @@ class Endpoint:
     def __init__(self, address: str, channels: Any, submit: Callable[[str, Any], tuple[Future[Any], bool]]):
         if channels.tls is None and not channels.insecure and not is_local_address(address):
             raise ValueError(
-                f"without TLS, whoever reaches {address} could commit or cancel branches: "
+                f"without TLS, any program that reaches {address} could commit or cancel branches: "
                 "give the client TLS, use `attach`, or pass insecure=True to the client"
             )
         self._tls, self._submit = channels.tls, submit
