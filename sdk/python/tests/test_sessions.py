@@ -57,7 +57,9 @@ class Sessions(BranchTest):
             lambda db: db.add(Entry(id=1)),
             lambda db: db.execute(sqlalchemy.insert(Entry).values(id=1)),
             lambda db: db.execute(text("INSERT INTO entry VALUES (1)"), bind_arguments={"mapper": Entry}),
-            lambda db: db.execute(text("DO 'BEGIN INSERT INTO entry VALUES (1); END'"), bind_arguments={"mapper": Entry}),
+            lambda db: db.execute(
+                text("DO 'BEGIN INSERT INTO entry VALUES (1); END'"), bind_arguments={"mapper": Entry}
+            ),
         ]
         db = self.with_two_engines()
 
@@ -75,7 +77,9 @@ class Sessions(BranchTest):
 
     def test_an_earlier_write_to_another_engine_is_refused(self):
         for resource, own, other in [("bank", self.postgres, self.mariadb), ("shop", self.mariadb, self.postgres)]:
-            first, second = [self.engine(each, "psycopg" if each is self.postgres else "pymysql") for each in (own, other)]
+            first, second = [
+                self.engine(each, "psycopg" if each is self.postgres else "pymysql") for each in (own, other)
+            ]
             with self.subTest(resource), orm.Session(first, binds={Account: second}) as db:
                 db.get(Account, 1).balance -= 5
                 db.flush()

@@ -56,5 +56,8 @@ def naming_remedy(remedy: str, *, is_default: bool) -> Iterator[None]:
     except Exception as error:
         if is_default and type(error).__name__ == "OperationalError":
             *codes, text = error.args
-            error.args = (*codes, f"{text} (by default, a server on another machine must pass a check of TLS: {remedy})")
+            error.args = (
+                *codes,
+                f"{text} (by default, a server on another machine must pass a check of TLS: {remedy})",
+            )
         raise

@@ -91,7 +91,9 @@ _REPLACED = -1
 class Channels:
     """The connections of a client, made when they are needed. Each forked process and event loop makes its own."""
 
-    def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False, insecure: bool = False):
+    def __init__(
+        self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False, insecure: bool = False
+    ):
         self.use_proxy, self.insecure = use_proxy, insecure
         self.tls = tls or Tls.from_environment()
         self.token = token or os.environ.get("VERDICT_TOKEN")
