@@ -135,7 +135,7 @@ class Hold:
         self._holds, self._has_ended = holds, False
 
     def cover_key(self) -> bool:
-        """Holds the transaction until its outcome, or until it is dropped. Returns False if holds cannot be relied on."""
+        """Holds the transaction until it ends or is dropped. Returns False if holds cannot be relied on."""
         self.has_key = self.xid.bytes[6:8] == _MARK
         if self.has_key:
             self._start()
