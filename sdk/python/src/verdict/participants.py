@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from ._rpc import _api
 from ._rpc._calls import Steps, branch_id, millis, run
 from ._participant._endpoint import Endpoint
-from ._participant._rules import check_answer, encode_result
+from ._participant._rules import encode_result, read_answer
 from ._participant._running import Call, Gate, NotAnswered, RunningCalls
 from ._participant._stream import Attachment
 from ._core._values import describe
@@ -65,6 +65,7 @@ class Participants:
         self._running = RunningCalls()
         self._client, self._threads = client, threads
         self._managers = {name: one if isinstance(one, InLoop) else InLoop(one, None) for name, one in managers.items()}
+        _require_own_tables(self._managers)
         self._stopping = threading.Event()
         self._attachment: Attachment | None = None
         self._server: Endpoint | None = None
@@ -85,7 +86,7 @@ class Participants:
             self._attachment = Attachment(self._client._calls, resources, self._submit)
 
     def listen(self, address: str) -> None:
-        """Serves requests at an address such as 127.0.0.1:7501. With TLS, the client's certificate is also the server's."""
+        """Serves requests at an address such as 127.0.0.1:7501. Beyond loopback it needs the client's TLS, or its `insecure`."""
         self._server = Endpoint(address, self._client._calls.channels, self._submit)
 
     def stop(self) -> None:
@@ -186,11 +187,21 @@ class Participants:
         return reply.retry_after_ms / 1000
 
 
+def _require_own_tables(managers: Mapping[str, InLoop]) -> None:
+    """Each would confirm and cancel the other's branches with its own functions."""
+    users: dict[str, str] = {}
+    for name, (manager, _) in managers.items():
+        if isinstance(manager, BranchTable | AsyncBranchTable):
+            first = users.setdefault(manager._store.place, name)
+            if managers[first].manager is not manager:
+                raise ValueError(f"{first} and {name} share a branch table: give each its own database or schema")
+
+
 def _prepare(manager: ResourceManager, request: Any) -> Steps[Any]:
     reply = _api.message("PrepareResponse")
     try:
         answer = yield manager.prepare(branch := _branch(request))
-        check_answer(answer, branch)
+        answer = read_answer(answer, branch)
     except Refusal as refusal:
         return reply(vote=_api.value("Vote", "REFUSED"), reason=_reason(refusal))
     if isinstance(answer, ReadOnly):
@@ -212,7 +223,7 @@ def _commit_one_phase(manager: ResourceManager, request: Any) -> Steps[Any]:
     reply = _api.message("OnePhaseResponse")
     try:
         answer = yield manager.commit_one_phase(branch := _branch(request))
-        check_answer(answer, branch)
+        answer = read_answer(answer, branch)
     except Refusal as refusal:
         return reply(conclusion=reply.FENCED, reason=_reason(refusal))
     return reply(conclusion=reply.COMMITTED, result=encode_result(answer))

@@ -120,6 +120,11 @@ export class BranchTable implements Participant {
     private readonly database: unknown,
   ) {}
 
+  /** @internal */
+  get tablePlace(): string {
+    return this.store.place;
+  }
+
   /**
    * Opens the branch table of a database, and creates or migrates its tables. Throws if the settings of the database do
    * not make a commit durable. `database` is a pool of `pg` or `mysql2`, or a connection of `better-sqlite3`, which the service
@@ -262,7 +267,9 @@ export class BranchTable implements Participant {
     const { handler } = this;
     try {
       if (!("run" in handler)) {
-        const vote = (yield* waitForHandler(handler.reserve(db, branch, payload))) === "READ_ONLY" ? "READ_ONLY" : "PREPARED";
+        const answer: unknown = yield* waitForHandler(handler.reserve(db, branch, payload));
+        if (answer === false) throw new Refusal("its function returned false: throw Refusal to give a reason", "RETURNED_FALSE");
+        const vote = answer === "READ_ONLY" ? "READ_ONLY" : "PREPARED";
         return { vote, result: Buffer.alloc(0), noConfirm: false };
       }
       const value = yield* waitForHandler(handler.run(db, stepCall(branch, payload, step)));
