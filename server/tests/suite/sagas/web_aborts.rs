@@ -86,10 +86,10 @@ async fn a_leader_without_a_majority_sends_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parked_steps_outlast_their_leader_and_are_retried_or_resolved_together() {
     let service = WebService::start().await;
-    let pay = service.table("pay") + "attempts = 2\nundo_earlier_when_parked = true\nreferences = 'declared'\n";
+    let pay = service.table("pay") + "attempts = 2\nundo_earlier_when_parked = true\n";
+    let ship = service.table("ship") + "references = 'payload'\n";
     let rule = "action_replies = [{ status = [500], header = 'Should-Retry', is = ['false'], means = 'park' }]\n";
-    let mut cluster =
-        Cluster::start_with_config(&(service.table("rooms") + &pay + &service.table("ship") + rule)).await;
+    let mut cluster = Cluster::start_with_config(&(service.table("rooms") + &pay + &ship + rule)).await;
     service.answer("pay", Answer::With(404, "no such page"));
     service.answer("ship", Answer::Header(500, "should-retry", "false"));
     let sagas @ [kept, paid, shipped] = ["pay", "pay", "ship"].map(|last| start(&cluster, &["rooms", last]));
