@@ -25,8 +25,14 @@ public final class Outbox {
     /**
      * Writes an event, and returns its id. It is published if the connection's transaction commits. Change the event's
      * object first, and with JPA flush: the lock on its row keeps the events of a key in order.
+     *
+     * @throws IllegalStateException if auto-commit is on
      */
     public static UUID add(Connection connection, NewEvent event) throws SQLException {
+        if (connection.getAutoCommit()) {
+            throw new IllegalStateException("auto-commit is on, so the event would be published even if its change "
+                    + "fails: use the connection of the change's transaction");
+        }
         EventDatabase db = new EventDatabase(connection);
         db.checkName("the topic", event.topic);
         db.checkName("the key", event.key);

@@ -133,6 +133,8 @@ class EventsTest {
                 fails("65535", () -> Outbox.add(db, NewEvent.of("t", "k", "").header("a", "é".repeat(40_000))));
             }
             db.commit();
+            db.setAutoCommit(true);
+            fails("auto-commit is on", () -> Outbox.add(db, NewEvent.of("t", "k", "")));
             assertEquals(List.of(id + " " + 0xCBF43926L % 3),
                     server.sql("SELECT CONCAT(id, ' ', lane) FROM verdict_outbox"));
         }
