@@ -18,11 +18,18 @@ final class HeldXid {
         return xid;
     }
 
+    /** Other code gets the xid, and may prepare a branch even after this object is garbage. */
     synchronized void start() {
         if (!isUsed) {
             isUsed = true;
-            holds.add(this);
+            holds.add(this, true);
         }
+    }
+
+    /** Call it before Begin with a key. Returns whether holds are sent. */
+    synchronized boolean coverKey() {
+        holds.add(this, false);
+        return holds.ensureRunning();
     }
 
     synchronized void close() {

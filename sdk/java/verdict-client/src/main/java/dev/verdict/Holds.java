@@ -23,7 +23,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.LockSupport;
 
 /**
- * Tells the cluster that this application is alive, while transactions may have prepared branches and take long.
+ * Tells the cluster that this application is alive, while slow transactions have keys or may have prepared branches.
  * It has a thread and connections of its own. The thread polls, so a commit never has to wake it.
  */
 final class Holds {
@@ -40,7 +40,11 @@ final class Holds {
     /** The first connection of a JVM can take as long as the leader waits for a hold, so no branch prepares before. */
     private static final CountDownLatch WARM = new CountDownLatch(1);
 
-    private record Held(long sinceMs, WeakReference<HeldXid> handle) {
+    private record Held(long sinceMs, WeakReference<HeldXid> handle, boolean lingers) {
+        /** The first hold is not put off when the xid is added again. */
+        Held keepTime(Held next) {
+            return new Held(sinceMs, next.handle, next.lingers);
+        }
     }
 
     private final Channels channels;
@@ -82,14 +86,15 @@ final class Holds {
         isStarted = true;
     }
 
-    void add(HeldXid hold) {
+    /** {@code lingers}: the holds go on for a while after the handle has become garbage. */
+    void add(HeldXid hold, boolean lingers) {
         if (!isStopped) {
             try {
                 WARM.await(MAX_WARM_UP_MS, TimeUnit.MILLISECONDS);
             } catch (InterruptedException e) {
                 Thread.currentThread().interrupt();
             }
-            held.put(hold.xid(), new Held(Calls.nowMillis(), new WeakReference<>(hold)));
+            held.merge(hold.xid(), new Held(Calls.nowMillis(), new WeakReference<>(hold), lingers), Held::keepTime);
         }
     }
 
@@ -105,7 +110,7 @@ final class Holds {
             long dueMs = now + EVERY_MS;
             try {
                 held.values().removeIf(each -> each.handle().refersTo(null)
-                        && (now - each.sinceMs() > LINGER_MS || held.size() > MAX_LINGERING));
+                        && (!each.lingers() || now - each.sinceMs() > LINGER_MS || held.size() > MAX_LINGERING));
                 long oldestMs = held.values().stream().mapToLong(Held::sinceMs).min().orElse(now);
                 long sinceMs = Math.max(oldestMs, sentAtMs);
                 if (now - sinceMs >= EVERY_MS) {

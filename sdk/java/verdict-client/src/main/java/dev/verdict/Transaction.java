@@ -3,6 +3,7 @@ package dev.verdict;
 import dev.verdict.v1.BeginRequest;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.CommitRequest;
+import dev.verdict.v1.RollbackRequest;
 import dev.verdict.v1.TransactionsGrpc;
 import java.time.Duration;
 import java.util.UUID;
@@ -51,13 +52,31 @@ public final class Transaction implements AutoCloseable {
     /** Returns false if the xid is frozen, so that nothing has begun. */
     boolean begin(String key, Duration timeout) {
         isUndated = false;
-        Result found = new Result(calls.call(TransactionsGrpc.getBeginMethod(), BeginRequest.newBuilder()
-                .setXid(request.getXid()).setKey(key).setTimeoutMs(Calls.millis(timeout)).build(), xid));
-        if (!found.xid().equals(xid)) {
-            throw new KeyInUseException(found);
+        BeginRequest begin = BeginRequest.newBuilder().setXid(request.getXid()).setKey(key)
+                .setTimeoutMs(Calls.millis(timeout)).setSendsHolds(hold.coverKey()).build();
+        try {
+            Result found = new Result(calls.call(TransactionsGrpc.getBeginMethod(), begin, xid));
+            if (!found.xid().equals(xid)) {
+                throw new KeyInUseException(found);
+            }
+            begun = !calls.ownXids.isAborted(xid);
+            return begun;
+        } catch (UnknownOutcomeException e) {
+            abandonBegin();
+            throw e;
+        } finally {
+            if (!begun) {
+                hold.close();
+            }
         }
-        begun = !calls.ownXids.isAborted(xid);
-        return begun;
+    }
+
+    /** A node may have the Begin, and nobody gets this object. If the rollback is lost, silence frees the key. */
+    private void abandonBegin() {
+        if (calls.channels.hasConnected()) {
+            calls.sendOnce(TransactionsGrpc.getRollbackMethod(), RollbackRequest.newBuilder()
+                    .setXid(request.getXid()).setReason("its client gave up waiting for Begin").build());
+        }
     }
 
     /** The id. */
