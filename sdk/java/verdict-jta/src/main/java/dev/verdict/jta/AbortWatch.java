@@ -15,10 +15,8 @@ final class AbortWatch {
     private final JtaTransaction transaction;
     /** Null unless the cluster is known to have logged an abort. */
     private volatile Reason logged;
-    /** The error of the last cancelled statement, or null. MariaDB and MySQL would commit the other statements. */
+    /** The error of the last cancelled statement, or null. */
     private volatile SQLException cancel;
-    /** Whether a statement took long enough to be seen in a cycle. It may have succeeded before its cancel came. */
-    private volatile boolean hasWaited;
     /** Null unless a call to a driver is running. */
     private volatile String calledDatabase;
     private volatile boolean hasConflictInStatement;
@@ -44,12 +42,8 @@ final class AbortWatch {
         calledDatabase = database;
     }
 
-    /** Takes the duration of each call to a driver. */
-    void noticeReturn(long nanos) {
+    void noticeReturn() {
         calledDatabase = null;
-        if (nanos >= BranchNames.YOUNGEST_VICTIM_NANOS && transaction.names.isActive()) {
-            hasWaited = true;
-        }
     }
 
     /** The end of a timeout's reason: where a statement is running, and whose lock it waits for. */
@@ -70,11 +64,8 @@ final class AbortWatch {
         hasConflictInService = true;
     }
 
-    /** Returns whether the cluster has replied. */
-    private boolean lookUp(Suspicion suspicion) {
-        Optional<TransactionStatus> status = transaction.manager.statuses.find(transaction.xid, suspicion);
-        status.ifPresent(this::noticeStatus);
-        return status.isPresent();
+    private void lookUp(Suspicion suspicion) {
+        transaction.manager.statuses.find(transaction.xid, suspicion).ifPresent(this::noticeStatus);
     }
 
     /** Returns the abort if that has caused the driver's error, and otherwise the error. */
@@ -107,26 +98,14 @@ final class AbortWatch {
         }
     }
 
-    /** Call it after the last statement. Empty if the transaction may commit without the log. */
-    Optional<Commit.Result> checkUnloggedCommit() {
-        if (cancel == null && !transaction.names.mayBeVictim()) {
-            return Optional.empty();
-        }
-        Suspicion suspicion = hasWaited ? Suspicion.HAS_WAITED : Suspicion.NONE;
-        boolean hasReply = lookUp(cancel != null ? Suspicion.CANCELLED : suspicion);
-        if (logged != null) {
-            return Optional.of(describeAbort(cancel));
-        }
-        if (hasReply || cancel == null && !hasWaited) {
-            return Optional.empty();
-        }
-        String sign = cancel == null ? "has waited" : "was cancelled";
-        return Optional.of(Commit.Result.rolledBack(transaction.xid,
-                "a statement " + sign + ", perhaps because of a deadlock, and the cluster did not reply", cancel));
+    /** Before a commit without the log, which a transaction with names takes only if it has written nothing. */
+    Optional<Commit.Result> findAbort() {
+        awaitCancels();
+        return logged == null ? Optional.empty() : Optional.of(describeAbort(cancel));
     }
 
     /**
-     * Call it between a rollback and the release of the connections. The leader replies when its cancels have returned,
+     * Call it before the connections are released. The leader replies when its cancels have returned,
      * so none hits a connection's next user.
      */
     void awaitCancels() {

@@ -15,7 +15,7 @@ import java.util.concurrent.TimeUnit;
 final class BranchNames {
     private static final Logger LOG = System.getLogger(BranchNames.class.getName());
     /** The leader's two readings of a cycle are at least this far apart. */
-    static final long YOUNGEST_VICTIM_NANOS = TimeUnit.MILLISECONDS.toNanos(20);
+    private static final long YOUNGEST_VICTIM_NANOS = TimeUnit.MILLISECONDS.toNanos(20);
 
     private final VerdictTransactionManager manager;
     private final boolean isJoined;

@@ -40,6 +40,9 @@ import javax.transaction.xa.XAResource;
  *
  * <p>Where one phase is not durable, an only branch is prepared and committed, and the cluster is called if that fails.
  *
+ * <p>The cluster can abort a transaction with named branches at any moment, so even an only writer of such a
+ * transaction commits through the log.
+ *
  * <p>A transaction across services takes neither shortcut. A called service runs {@link #prepareForCaller} and
  * {@link #follow}, and its caller's Commit comes between them.
  */
@@ -76,6 +79,7 @@ final class Commit {
     private final Callees callees;
     private final boolean isJoined;
     private final boolean spansServices;
+    private final boolean isNamed;
     private final Cluster cluster;
     private final AbortWatch aborts;
     private final Executor workers;
@@ -83,6 +87,7 @@ final class Commit {
     private final List<XaBranch> writers = new ArrayList<>();
     private final List<XaBranch> readers = new ArrayList<>();
     private final List<XaBranch> lookUps = new ArrayList<>();
+    private boolean hasOnlyRead;
     private boolean hasCalledCluster;
     private boolean isDecidedToCommit;
 
@@ -92,6 +97,7 @@ final class Commit {
         this.callees = callees;
         isJoined = transaction.isJoined();
         spansServices = isJoined || !callees.isEmpty();
+        isNamed = transaction.names.isActive();
         cluster = transaction.manager.cluster;
         aborts = transaction.aborts;
         workers = transaction.manager.workers;
@@ -108,12 +114,14 @@ final class Commit {
     }
 
     private Result commitWriters(Hold hold) {
-        return hasOneWriter() && writers.get(0).resource.isOnePhaseDurable()
+        return decidesAlone() && writers.get(0).resource.isOnePhaseDurable()
                 ? commitOnePhase(writers.get(0)) : commitTwoPhases(hold);
     }
 
-    private boolean hasOneWriter() {
-        return writers.size() == 1 && !spansServices;
+    /** Whether the commit of one branch decides, without the log. */
+    private boolean decidesAlone() {
+        boolean needsLog = spansServices || isNamed && !hasOnlyRead;
+        return writers.size() == 1 && !needsLog;
     }
 
     /** Returns the refusal, if the work is rolled back. */
@@ -176,13 +184,14 @@ final class Commit {
             if (writers.isEmpty() && !readers.isEmpty() && !spansServices) {
                 // Its commit decides, so a failure is reported.
                 writers.add(readers.remove(0));
+                hasOnlyRead = true;
             }
             for (XaBranch branch : List.copyOf(writers)) {
                 current = branch;
-                if (!hasOneWriter()) {
+                if (!decidesAlone()) {
                     branch.resource.checkDatabase();
                 }
-                boolean prepares = !hasOneWriter() || !branch.resource.isOnePhaseDurable();
+                boolean prepares = !decidesAlone() || !branch.resource.isOnePhaseDurable();
                 if (prepares && !branch.resource.beforePrepare(branch.xid)) {
                     writers.remove(branch);
                     readers.add(branch);
@@ -217,7 +226,7 @@ final class Commit {
 
     /** Before a commit without the log. Returns the abort, if the work is rolled back. */
     private Optional<Result> abandonIfAborted() {
-        Optional<Result> abort = aborts.checkUnloggedCommit();
+        Optional<Result> abort = aborts.findAbort();
         if (abort.isPresent()) {
             abandonUnprepared();
         }
@@ -276,11 +285,6 @@ final class Commit {
             abandonUnprepared();
             return Result.rolledBack(xid, "could not record the reply of a called service: " + problem.get(), null);
         }
-        // Before PREPARE, because a prepared branch could not roll back during an outage.
-        Optional<Result> abort = hasOneWriter() ? abandonIfAborted() : Optional.empty();
-        if (abort.isPresent()) {
-            return abort.get();
-        }
         long start = System.nanoTime();
         Optional<Result> refusal = prepareWriters();
         if (listPrepared().isEmpty() && (refusal.isPresent() || !spansServices)) {
@@ -289,7 +293,7 @@ final class Commit {
         if (refusal.isEmpty()) {
             onStatus.accept(Status.STATUS_PREPARED);
         }
-        boolean triesAlone = refusal.isEmpty() && hasOneWriter() && System.nanoTime() - start < MAX_ALONE_NANOS;
+        boolean triesAlone = refusal.isEmpty() && decidesAlone() && System.nanoTime() - start < MAX_ALONE_NANOS;
         if (triesAlone && writers.get(0).commitAlone()) {
             return Result.COMMITTED;
         }

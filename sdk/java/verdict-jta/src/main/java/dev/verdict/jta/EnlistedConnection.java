@@ -145,7 +145,6 @@ final class EnlistedConnection {
 
     /** After a timeout, the pool would only say that the connection is closed. An abort looks like a cancel. */
     private Object explainEnd(Proxies.Call call) throws Throwable {
-        long start = System.nanoTime();
         transaction.aborts.noticeCall(resource.name);
         try {
             return call.proceed();
@@ -161,7 +160,7 @@ final class EnlistedConnection {
             }
             throw transaction.aborts.explainStatement(error);
         } finally {
-            transaction.aborts.noticeReturn(System.nanoTime() - start);
+            transaction.aborts.noticeReturn();
         }
     }
 

@@ -14,9 +14,7 @@ final class StatusLookUp {
     /** How likely the cluster has aborted the transaction, and so how long its reply is worth waiting for. */
     enum Suspicion {
         NONE(1000),
-        CANCELLED(2000),
-        /** The commit depends on the reply, so the wait outlasts an election. */
-        HAS_WAITED(10_000);
+        CANCELLED(2000);
 
         private final long limitMs;
 

@@ -12,7 +12,6 @@ import dev.verdict.Verdict;
 import dev.verdict.servers.Await;
 import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.Outcome;
-import dev.verdict.v1.State;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.RollbackException;
 import jakarta.transaction.Status;
@@ -534,14 +533,14 @@ class DeadlocksTest extends ServersBase {
             add("maria", 1);
             assertHas("o'b\\x v:", sql("bank", NAME));
             manager.commit();
-            assertEquals(State.UNKNOWN, client.get(xid).getState());
+            awaitCommitted(xid);
 
             xid = begin();
             add("bank", 1);
             POOLS.get("maria").getConnection().setReadOnly(true);
             assertNull(sql("maria", rowOf(xid)));
             manager.commit();
-            assertEquals(State.UNKNOWN, client.get(xid).getState());
+            awaitCommitted(xid);
 
             sql("maria", "SET SESSION TRANSACTION READ ONLY");
             xid = begin();
@@ -554,30 +553,18 @@ class DeadlocksTest extends ServersBase {
 
     @Test
     @Order(Integer.MAX_VALUE)
-    void onlyWriterCommitsDuringAnOutageUnlessItMayBeAVictim() throws Exception {
+    void readersAndLoneBranchesCommitDuringAnOutage() throws Exception {
         for (int node = 1; node <= 3; node++) {
             cluster.kill(node);
         }
         begin();
         sql("bank", "SELECT 1");
-        add("maria", 10);
+        POOLS.get("maria").getConnection().setReadOnly(true);
         sql("maria", "SELECT SLEEP(0.05)");
-        assertHas("has waited", assertThrows(RollbackException.class, manager::commit).getMessage());
-        for (int round = 1; round <= 3; round++) {
-            begin();
-            sql("bank", "SELECT 1");
-            add("maria", 1);
-            Thread.sleep(30);
-            long start = System.nanoTime();
-            manager.commit();
-            printTime("commit " + round + " of an outage", start);
-        }
+        manager.commit();
         begin();
-        sql("bank", "SELECT 1");
-        add("maria", 10);
-        assertEquals(1317,
-                assertThrows(SQLException.class, () -> sql("maria", "KILL QUERY CONNECTION_ID()")).getErrorCode());
-        assertHas("was cancelled", assertThrows(RollbackException.class, manager::commit).getMessage());
-        assertBalance(103, "maria");
+        add("maria", 1);
+        manager.commit();
+        assertBalance(101, "maria");
     }
 }

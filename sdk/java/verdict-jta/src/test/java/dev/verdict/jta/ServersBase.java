@@ -62,6 +62,8 @@ abstract class ServersBase {
     @BeforeAll
     static void start() throws Exception {
         StringBuilder config = new StringBuilder("timeouts.settle_grace = \"1s\"\nresources.orders = \"xa\"\n");
+        // Far below the manager's timeouts, which have to count in its place.
+        config.append("timeouts.transaction = \"2s\"\n");
         for (String name : SERVERS.keySet()) {
             config.append(SERVERS.get(name).nodeConfig(name));
         }

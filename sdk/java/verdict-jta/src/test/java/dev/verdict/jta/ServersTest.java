@@ -11,7 +11,6 @@ import dev.verdict.servers.DatabaseServer;
 import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Settlement;
-import dev.verdict.v1.State;
 import jakarta.jms.JMSContext;
 import jakarta.jms.JMSException;
 import jakarta.jms.MessageProducer;
@@ -121,7 +120,7 @@ class ServersTest extends ServersBase {
         sql("bank", "SELECT 1 FROM account");
         add(shop, 5);
         manager.commit();
-        assertEquals(State.UNKNOWN, client.get(xid).getState());
+        awaitCommitted(xid);
         xid = begin();
         sql(shop, "SELECT 1 FROM account");
         add("bank", 5);

@@ -51,7 +51,7 @@ class ShortcutsTest extends ServersBase {
         begin();
         POOLS.get("bank").getConnection().createStatement().executeBatch();
         add("bank", 5);
-        assertEquals("none", sql("bank", MARK));
+        assertEquals("", sql("bank", MARK));
         sql("bank", "SAVEPOINT own");
         sql("bank", "ROLLBACK TO own");
         assertTrue(sql("bank", MARK).startsWith("verdict:"));
