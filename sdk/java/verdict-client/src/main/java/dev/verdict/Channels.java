@@ -21,6 +21,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.TimeUnit;
+import java.util.regex.Pattern;
 
 /** The connections of a client, made when they are needed, and the headers of its calls. */
 final class Channels {
@@ -29,12 +30,16 @@ final class Channels {
     private static final long RECONNECT_AFTER_NANOS = TimeUnit.MILLISECONDS.toNanos(250);
     /** The status of a saga contains the inputs and results of all steps. */
     private static final int MAX_REPLY_BYTES = 64 << 20;
+    private static final Pattern LOOPBACK = Pattern.compile(
+            "(?i)(localhost|127(\\.(25[0-5]|2[0-4]\\d|1?\\d?\\d)){3}|\\[(::|(0:){7})1]):\\d+");
 
     private record Connection(ManagedChannel channel, long madeAt) {
     }
 
     private final Tls tls;
     private final Path tokenFile;
+    /** Whether calls carry a token that nothing protects. */
+    private final boolean staysOnLoopback;
     private final Channels headerSource;
     private final Map<String, Connection> connections = new HashMap<>();
     private String token;
@@ -43,10 +48,12 @@ final class Channels {
     private boolean closed;
     private volatile boolean hasConnected;
 
-    Channels(Tls tls, String token, Path tokenFile) {
+    Channels(Tls tls, String token, Path tokenFile, boolean isInsecure) {
         this.tls = tls;
         this.token = token == null ? null : checkToken(token);
         this.tokenFile = tokenFile;
+        boolean hasToken = token != null || tokenFile != null;
+        staysOnLoopback = hasToken && tls == null && !isInsecure;
         headerSource = this;
     }
 
@@ -54,7 +61,18 @@ final class Channels {
     Channels(Channels first) {
         tls = first.tls;
         tokenFile = null;
+        staysOnLoopback = first.staysOnLoopback;
         headerSource = first;
+    }
+
+    /** No name is resolved, because it could lead elsewhere the next time. */
+    boolean mayCall(String node) {
+        return !staysOnLoopback || LOOPBACK.matcher(node).matches();
+    }
+
+    static String describePlainToken(String node) {
+        return "the token would go to " + node + " unencrypted: give the client TLS, or allow that with "
+                + "insecure(true) in its builder, or verdict.insecure=true in Spring";
     }
 
     static Metadata.Key<String> header(String name) {
@@ -167,6 +185,9 @@ final class Channels {
     }
 
     private ManagedChannel open(String node) throws IOException {
+        if (!mayCall(node)) {
+            throw new IOException(describePlainToken(node));
+        }
         try {
             NettyChannelBuilder builder = tls == null
                     ? NettyChannelBuilder.forTarget("dns:///" + node, InsecureChannelCredentials.create())

@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Predicate;
 
 /**
  * Knows which node to call next. A node that leaves a call unanswered is suspected until it answers a probe or a call.
@@ -29,6 +30,8 @@ final class Router {
     volatile boolean readsBranchNames;
     volatile boolean readsOrigins;
     private final List<String> configured;
+    /** Replies may name nodes to which the token must not go. The configured ones forward calls to them. */
+    private final Predicate<String> mayCall;
     /** For each node, the number of the last time that it was left. */
     private final Map<String, Long> leftAt = new HashMap<>();
     private final Map<String, Long> answeredAtMs = new HashMap<>();
@@ -39,7 +42,8 @@ final class Router {
     private List<String> members = List.of();
     private String preferred;
 
-    Router(List<String> nodes) {
+    Router(List<String> nodes, Predicate<String> mayCall) {
+        this.mayCall = mayCall;
         configured = nodes;
         preferred = nodes.get(ThreadLocalRandom.current().nextInt(nodes.size()));
     }
@@ -58,7 +62,7 @@ final class Router {
 
     synchronized Set<String> known() {
         Set<String> known = new LinkedHashSet<>(configured);
-        known.addAll(members);
+        members.stream().filter(mayCall).forEach(known::add);
         return known;
     }
 
@@ -150,7 +154,7 @@ final class Router {
     }
 
     private boolean prefer(String address) {
-        if (address == null || address.isEmpty() || suspects.contains(address)) {
+        if (address == null || address.isEmpty() || suspects.contains(address) || !mayCall.test(address)) {
             return false;
         }
         preferred = address;

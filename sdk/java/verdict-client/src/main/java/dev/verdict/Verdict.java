@@ -65,7 +65,8 @@ public final class Verdict implements AutoCloseable {
      */
     public static Verdict inTestMode() {
         Verdict client = new Verdict(new Calls(
-                new Channels(null, null, null), new Router(List.of("none:0")), Duration.ofSeconds(1), true));
+                new Channels(null, null, null, false), new Router(List.of("none:0"), node -> true),
+                Duration.ofSeconds(1), true));
         client.holds.close();
         return client;
     }
@@ -87,7 +88,7 @@ public final class Verdict implements AutoCloseable {
 
     /**
      * Begins a transaction that is the only one under this key, such as an order number. After an abort the key is free
-     * again.
+     * again, and so it is within three seconds after the death of this process.
      *
      * @param timeout the transaction is aborted if it is not asked to commit within this time
      * @throws KeyInUseException if another transaction works under the key, or has committed
@@ -299,6 +300,7 @@ public final class Verdict implements AutoCloseable {
         private Tls tls;
         private String token;
         private Path tokenFile;
+        private boolean isInsecure;
         private Duration deadline = Duration.ofSeconds(10);
         private byte[] expectedCluster;
 
@@ -336,6 +338,12 @@ public final class Verdict implements AutoCloseable {
             return this;
         }
 
+        /** Allows a token to go to other machines without TLS, so that everybody on the network can read it. */
+        public Builder insecure(boolean isAllowed) {
+            isInsecure = isAllowed;
+            return this;
+        }
+
         /** How long a call is repeated. The default is 10 seconds. */
         public Builder deadline(Duration time) {
             if (Calls.millis(time) == 0) {
@@ -368,12 +376,17 @@ public final class Verdict implements AutoCloseable {
             }
             String inherited = environment.getOrDefault("VERDICT_TOKEN", "");
             boolean inherits = token == null && tokenFile == null && !inherited.isEmpty();
-            Channels channels = new Channels(
-                    tls != null ? tls : Tls.fromEnvironment(environment), inherits ? inherited : token, tokenFile);
+            Channels channels = new Channels(tls != null ? tls : Tls.fromEnvironment(environment),
+                    inherits ? inherited : token, tokenFile, isInsecure);
+            for (String address : addresses) {
+                if (!channels.mayCall(address)) {
+                    throw new IllegalArgumentException(Channels.describePlainToken(address));
+                }
+            }
             if (expectedCluster != null) {
                 channels.expectCluster(expectedCluster);
             }
-            Router router = new Router(addresses);
+            Router router = new Router(addresses, channels::mayCall);
             try {
                 channels.headers();
                 channels.connect(router.preferred());

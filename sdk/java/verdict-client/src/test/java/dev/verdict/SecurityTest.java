@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.ErrorDetail;
+import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -101,6 +102,34 @@ class SecurityTest {
                 error = assertThrows(UnknownOutcomeException.class, verdict::clusterId).getMessage();
             } while (!error.contains("nodes.other") && System.nanoTime() - by < 0);
             assertTrue(error.contains("nodes.other"), error);
+        }
+    }
+
+    /** A client connects with its first call, and these make none. */
+    @Test
+    void aTokenWithoutTlsStaysOnThisMachine() throws Exception {
+        Path tokenFile = Files.writeString(file("plain-token"), "vdt_anna_secret");
+        for (String remote : List.of("192.0.2.1:7401", "127.0.0.1.invalid:7401")) {
+            Verdict.Builder plain = Verdict.builder().ignoreEnvironment().nodes("localhost:7401", remote);
+            plain.build().close();
+            assertThrows(IllegalArgumentException.class, plain.tokenFile(tokenFile)::build);
+            String text = assertThrows(IllegalArgumentException.class, plain.token("secret")::build).getMessage();
+            assertTrue(text.contains(remote) && text.contains("insecure"), text);
+            plain.insecure(true).build().close();
+            withoutCertificate().nodes(remote).token("secret").build().close();
+        }
+    }
+
+    @Test
+    void aTokenWithoutTlsDoesNotFollowAReplyToAnotherMachine() {
+        String local = "127.0.0.1:7401";
+        String remote = "192.0.2.1:7401";
+        try (Verdict verdict = Verdict.builder().ignoreEnvironment().nodes(local).token("secret").build()) {
+            Router router = verdict.calls.router;
+            router.recordSuccess(local, Router.headers(remote, remote + ",[::1]:7402"));
+            assertEquals(local, router.preferred());
+            assertEquals(List.of(local, "[::1]:7402"), List.copyOf(router.known()));
+            assertThrows(IOException.class, () -> new Channels(verdict.calls.channels).connect(remote));
         }
     }
 

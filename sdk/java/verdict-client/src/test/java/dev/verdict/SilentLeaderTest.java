@@ -80,7 +80,7 @@ class SilentLeaderTest {
 
     @Test
     void aSuspectedLeaderGetsNoCallsUntilItAnswers() {
-        Router router = new Router(List.of("leader:1"));
+        Router router = new Router(List.of("leader:1"), node -> true);
         router.learn(Router.headers("leader:1", "leader:1,follower:1"));
         router.suspect("leader:1");
         router.recordSuccess("follower:1", Router.headers("leader:1", ""));
