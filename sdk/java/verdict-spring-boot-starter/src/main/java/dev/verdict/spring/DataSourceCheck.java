@@ -20,7 +20,7 @@ import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
 /**
- * Stops or warns if a data source would stay outside of transactions, where a rollback does not undo its work, or if a
+ * Stops the start if a data source would stay outside of transactions, where a rollback does not undo its work, or if a
  * local transaction manager would commit it alone.
  */
 final class DataSourceCheck implements SmartInitializingSingleton {
@@ -44,9 +44,9 @@ final class DataSourceCheck implements SmartInitializingSingleton {
                 continue;
             }
             if (!isAccepted(sources.get(name))) {
-                properties.stopOrWarn("the data source " + name + " would stay outside of transactions, so a "
-                        + "rollback would not undo its work. Remove the bean and set spring.datasource, or make it "
-                        + "with the XADataSourceWrapper. If that is intended, add " + name
+                throw new IllegalStateException("the data source " + name + " would stay outside of transactions, "
+                        + "so a rollback would not undo its work. Remove the bean and set spring.datasource, or make "
+                        + "it with the XADataSourceWrapper. If that is intended, add " + name
                         + " to verdict.non-transactional-data-sources");
             }
             joining.add(name);
@@ -55,7 +55,7 @@ final class DataSourceCheck implements SmartInitializingSingleton {
         boolean isWrapperUsed = beans.getBeansOfType(XADataSourceWrapper.class).values().stream()
                 .anyMatch(each -> each instanceof DataSourceWrapper own && own.hasWrappedDefault());
         if (properties.datasource().resource() != null && !isWrapperUsed && joining.isEmpty()) {
-            properties.stopOrWarn("no data source uses verdict.datasource.resource="
+            throw new IllegalStateException("no data source uses verdict.datasource.resource="
                     + properties.datasource().resource() + ": set spring.datasource.url and remove any DataSource bean "
                     + "that replaces Spring Boot's, or remove the property");
         }
@@ -93,7 +93,7 @@ final class DataSourceCheck implements SmartInitializingSingleton {
         Method getter = ClassUtils.getMethodIfAvailable(manager.getClass(), "getDataSource");
         if (getter != null && ReflectionUtils.invokeMethod(getter, manager) instanceof DataSource source
                 && leadsToVerdict(source, name)) {
-            properties.stopOrWarn("the transaction manager " + name + " would commit and roll back one of "
+            throw new IllegalStateException("the transaction manager " + name + " would commit and roll back one of "
                     + "Verdict's data sources alone, without the other resources. Remove the bean and inject "
                     + "PlatformTransactionManager. If that is intended, add " + name
                     + " to verdict.local-transaction-managers");

@@ -12,7 +12,7 @@ import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
 import org.springframework.orm.jpa.JpaTransactionManager;
 
-/** Stops or warns if no transaction would flush the entities of a factory, or if it would mix up schemas. */
+/** Stops the start if no transaction would flush the entities of a factory, or if it would mix up schemas. */
 final class FactoryCheck {
     private FactoryCheck() {
     }
@@ -29,7 +29,7 @@ final class FactoryCheck {
             boolean shouldJoin = source == null ? factory.getJpaPropertyMap().containsKey(TenantProvider.SETTING)
                     : leadsToVerdict.test(source, name);
             if (shouldJoin && !isForJta(factory) && !local.contains(factory.getObject())) {
-                properties.stopOrWarn("the entity manager factory " + name + " is not set up for JTA, so "
+                throw new IllegalStateException("the entity manager factory " + name + " is not set up for JTA, so "
                         + "changes to its entities would be lost: call setJtaDataSource, or jta(true) on its builder");
             }
             if (properties.isPlain() && factories.size() > 1 && Libraries.HAS_HIBERNATE) {

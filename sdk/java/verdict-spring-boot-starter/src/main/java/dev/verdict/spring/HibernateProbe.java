@@ -48,11 +48,12 @@ final class HibernateProbe {
         this.loader = loader;
     }
 
-    static void run(VerdictProperties properties) {
+    static void run() {
         String version = Version.getVersionString();
         if (!version.matches(KNOWN)) {
-            findMissing(HibernateProbe.class.getClassLoader()).stream().findFirst().ifPresent(name ->
-                    properties.stopOrWarn(Libraries.unsupported("Hibernate " + version, VERSIONS, name).getMessage()));
+            findMissing(HibernateProbe.class.getClassLoader()).stream().findFirst().ifPresent(name -> {
+                throw Libraries.unsupported("Hibernate " + version, VERSIONS, name);
+            });
         }
     }
 

@@ -42,13 +42,13 @@ final class HibernateSetup implements BeanPostProcessor {
     @Override
     public Object postProcessBeforeInitialization(Object bean, String name) {
         if (bean instanceof AbstractEntityManagerFactoryBean factory) {
-            HibernateProbe.run(beans.getBean(VerdictProperties.class));
+            HibernateProbe.run();
             setUp(factory);
             setUpSessions(factory.getJpaPropertyMap());
         } else if (bean instanceof FactoryBean<?> && ClassUtils.hasMethod(bean.getClass(), NATIVE_SETTINGS)
                 && ReflectionUtils.invokeMethod(ClassUtils.getMethod(bean.getClass(), NATIVE_SETTINGS), bean)
                         instanceof Properties settings) {
-            HibernateProbe.run(beans.getBean(VerdictProperties.class));
+            HibernateProbe.run();
             setUpSessions(settings);
         }
         return bean;

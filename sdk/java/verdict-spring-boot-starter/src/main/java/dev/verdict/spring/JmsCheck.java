@@ -9,7 +9,7 @@ import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.util.ClassUtils;
 
-/** Stops or warns if nothing uses {@code verdict.jms.resource}: messages would be sent outside of transactions. */
+/** Stops the start if nothing uses {@code verdict.jms.resource}: messages would be sent outside of transactions. */
 final class JmsCheck implements SmartInitializingSingleton {
     private final ConfigurableListableBeanFactory beans;
     private final VerdictProperties properties;
@@ -23,7 +23,7 @@ final class JmsCheck implements SmartInitializingSingleton {
     public void afterSingletonsInstantiated() {
         String resource = properties.jms().resource();
         if (resource != null && !hasEnlistingFactory()) {
-            properties.stopOrWarn("no connection factory uses verdict.jms.resource=" + resource + ", so "
+            throw new IllegalStateException("no connection factory uses verdict.jms.resource=" + resource + ", so "
                     + "messages would stay outside of transactions: remove any ConnectionFactory bean that replaces "
                     + "Spring Boot's, make it with the XAConnectionFactoryWrapper, or remove the property");
         }

@@ -8,7 +8,7 @@ import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.transaction.TransactionManager;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
-/** Stops or warns if a bean has replaced the starter's transaction manager, so that no resource would be enlisted. */
+/** Stops the start if a bean has replaced the starter's transaction manager, so that no resource would be enlisted. */
 final class ManagerCheck implements SmartInitializingSingleton {
     private final ConfigurableListableBeanFactory beans;
     private final VerdictProperties properties;
@@ -28,7 +28,7 @@ final class ManagerCheck implements SmartInitializingSingleton {
         List<String> unlisted = managers.keySet().stream()
                 .filter(name -> !properties.localTransactionManagers().contains(name)).toList();
         if (!unlisted.isEmpty() && managers.values().stream().noneMatch(ManagerCheck::usesVerdict)) {
-            properties.stopOrWarn("the transaction manager " + unlisted.get(0) + " has replaced Verdict's, "
+            throw new IllegalStateException("the transaction manager " + unlisted.get(0) + " has replaced Verdict's, "
                     + "so a rollback would not undo the work of all resources. Remove the bean and inject "
                     + "PlatformTransactionManager, or keep both with @Bean(defaultCandidate = false), which needs "
                     + "Spring Boot 3.4. If that is intended, add " + unlisted.get(0)

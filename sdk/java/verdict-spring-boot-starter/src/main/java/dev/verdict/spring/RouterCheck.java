@@ -3,8 +3,6 @@ package dev.verdict.spring;
 import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.spring.internal.Libraries;
 import dev.verdict.spring.internal.tenants.WrappedPool;
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.lang.reflect.AnnotatedElement;
 import java.util.Objects;
 import java.util.stream.Stream;
@@ -13,9 +11,8 @@ import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.core.annotation.MergedAnnotations;
 import org.springframework.util.ClassUtils;
 
-/** Warns of routing data sources whose databases would not commit together, and fits MyBatis to them. */
+/** Refuses routing data sources whose databases would not commit together, and fits MyBatis to them. */
 final class RouterCheck {
-    private static final Logger LOG = System.getLogger(RouterCheck.class.getName());
     private static final String MYBATIS = "org.apache.ibatis.session.SqlSessionFactory";
     private static final String DS_TRANSACTIONAL = "com.baomidou.dynamic.datasource.annotation.DSTransactional";
 
@@ -35,15 +32,21 @@ final class RouterCheck {
                     each -> new BeanWrapperImpl(each).setPropertyValue("configuration.localCacheScope", "STATEMENT"));
         }
         if (properties.routeEachStatement() == null && pool != null && isRouter(pool.source.getClass())) {
-            LOG.log(Level.WARNING, "each transaction stays in the database that the routing data source chooses at "
-                    + "its start. Set verdict.route-each-statement=true to use several, or false to keep that");
+            throw new IllegalStateException("each transaction would stay in the database that the routing data source "
+                    + "chooses at its start. Set verdict.route-each-statement=true to use several, or false to keep "
+                    + "that");
         }
-        if (Libraries.has(DS_TRANSACTIONAL)) {
+        if (Libraries.has(DS_TRANSACTIONAL) && !properties.allowDsTransactional()) {
             Stream.of(beans.getBeanDefinitionNames()).map(name -> beans.getType(name, false)).filter(Objects::nonNull)
-                    .map(ClassUtils::getUserClass).filter(RouterCheck::hasOwnTransactions)
-                    .forEach(type -> LOG.log(Level.WARNING, type.getName() + " uses @DSTransactional, which commits "
-                            + "each database alone, and fails together with @Transactional: use only @Transactional"));
+                    .map(ClassUtils::getUserClass).filter(RouterCheck::hasOwnTransactions).findFirst()
+                    .ifPresent(RouterCheck::refuseOwnTransactions);
         }
+    }
+
+    private static void refuseOwnTransactions(Class<?> type) {
+        throw new IllegalStateException(type.getName() + " uses @DSTransactional, which commits each database alone, "
+                + "and fails together with @Transactional: use only @Transactional. If that is intended, set "
+                + "verdict.allow-ds-transactional=true");
     }
 
     /** Spring and dynamic-datasource each have a class of this name. */

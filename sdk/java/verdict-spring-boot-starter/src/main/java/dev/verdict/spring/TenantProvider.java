@@ -10,7 +10,6 @@ import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.Stream;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
@@ -31,7 +30,6 @@ final class TenantProvider extends ConnectionSource implements MethodInterceptor
 
     private final MultiTenantConnectionProvider<?> target;
     private final EntityManagerFactoryInfo factory;
-    private final AtomicBoolean hasWarned = new AtomicBoolean();
 
     TenantProvider(Object setting, EntityManagerFactoryInfo factory, VerdictTransactionManager manager, boolean isPlain,
             JpaFactories factories) {
@@ -86,15 +84,9 @@ final class TenantProvider extends ConnectionSource implements MethodInterceptor
         // A lazy proxy takes its connection only for this call.
         if (manager.getTransaction() != null
                 && !(Boolean) callApplication(() -> connection.isWrapperFor(Transaction.class))) {
-            String problem = "a tenant's connection is no part of the transaction: take it from a data source in "
-                    + "verdict.datasources, or from one that the XADataSourceWrapper has made";
-            if (isPlain) {
-                release(tenant, connection);
-                throw new SQLException(problem, "25000");
-            }
-            if (!hasWarned.getAndSet(true)) {
-                System.getLogger(TenantProvider.class.getName()).log(System.Logger.Level.WARNING, problem);
-            }
+            release(tenant, connection);
+            throw new SQLException("a tenant's connection is no part of the transaction: take it from a data source in "
+                    + "verdict.datasources, or from one that the XADataSourceWrapper has made", "25000");
         }
         return connection;
     }

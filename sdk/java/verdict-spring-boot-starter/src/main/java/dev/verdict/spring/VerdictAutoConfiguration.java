@@ -60,7 +60,7 @@ public class VerdictAutoConfiguration {
         if (properties.testMode()) {
             return Verdict.inTestMode();
         }
-        Verdict.Builder client = Verdict.builder();
+        Verdict.Builder client = Verdict.builder().insecure(properties.insecure());
         if (properties.token() != null && properties.tokenFile() != null) {
             throw new IllegalStateException("set only one of verdict.token and verdict.token-file");
         }

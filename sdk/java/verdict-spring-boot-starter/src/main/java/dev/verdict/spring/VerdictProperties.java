@@ -36,6 +36,8 @@ import org.springframework.transaction.annotation.Isolation;
  * @param expiringCaches Names of shared caches that may be outdated until their entries expire. A * matches any text.
  * @param routeEachStatement Whether a routing data source chooses the database for each statement of a transaction.
  * @param nameBranches Whether open branches are named in their databases, so that the cluster can end deadlocks.
+ * @param insecure Whether a token may go to other machines without TLS.
+ * @param allowDsTransactional Whether beans may use DSTransactional, which commits each database alone.
  */
 @ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
 public record VerdictProperties(
@@ -60,7 +62,9 @@ public record VerdictProperties(
         Boolean deferCaches,
         @DefaultValue List<String> expiringCaches,
         Boolean routeEachStatement,
-        @DefaultValue("true") boolean nameBranches) {
+        @DefaultValue("true") boolean nameBranches,
+        @DefaultValue("false") boolean insecure,
+        @DefaultValue("false") boolean allowDsTransactional) {
     /** With all properties. */
     @ConstructorBinding
     public VerdictProperties {
@@ -68,6 +72,19 @@ public record VerdictProperties(
                 && VerdictProperties.class.getClassLoader().getResource("META-INF/verdict-plain") != null) {
             compatibility = Compatibility.PLAIN;
         }
+    }
+
+    /** With a protected token, and without DSTransactional. */
+    public VerdictProperties(List<String> nodes, String clusterId, String token, Path tokenFile, Tls tls,
+            Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
+            Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms,
+            List<String> nonTransactionalDataSources, List<String> localTransactionManagers, Duration startTimeout,
+            boolean testMode, boolean joinHttpCalls, Compatibility compatibility, Boolean deferCaches,
+            List<String> expiringCaches, Boolean routeEachStatement, boolean nameBranches) {
+        this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly,
+                datasource, datasources, jms, nonTransactionalDataSources, localTransactionManagers, startTimeout,
+                testMode, joinHttpCalls, compatibility, deferCaches, expiringCaches, routeEachStatement, nameBranches,
+                false, false);
     }
 
     /** With named branches. */
@@ -115,14 +132,6 @@ public record VerdictProperties(
 
     boolean routesEachStatement() {
         return Boolean.TRUE.equals(routeEachStatement);
-    }
-
-    /** For a configuration that would not do what it seems to. Release 0.1.2 had only JTA, and started with it. */
-    void stopOrWarn(String problem) {
-        if (isPlain()) {
-            throw new IllegalStateException(problem);
-        }
-        System.getLogger(VerdictProperties.class.getName()).log(System.Logger.Level.WARNING, problem);
     }
 
     boolean defersCaches() {

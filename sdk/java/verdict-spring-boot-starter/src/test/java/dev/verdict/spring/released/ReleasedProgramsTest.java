@@ -1,16 +1,16 @@
 package dev.verdict.spring.released;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.testing.TestCluster;
 import jakarta.persistence.EntityManagerFactory;
-import java.io.ByteArrayOutputStream;
-import java.io.PrintStream;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
@@ -22,7 +22,7 @@ import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
-/** What the plain starter refuses is a warning with the starter of release 0.1.2. */
+/** Programs that are not atomic stop the start under JTA too, and run unchanged once a property accepts that. */
 @Timeout(120)
 class ReleasedProgramsTest {
     private static DatabaseServer bank;
@@ -41,29 +41,39 @@ class ReleasedProgramsTest {
     }
 
     @ParameterizedTest
-    @CsvSource({"1, SecondManager, local, local would commit", "2, OnlyManager, local, local has replaced",
-        "3, Reports, transactionManager, reports would stay outside", "4, LocalJpa, local, local would commit",
-        "5, Bank, transactionManager, no connection factory uses"})
-    void itCommitsAndRollsBack(int account, String program, String manager, String warning) throws Exception {
-        PrintStream console = System.out;
-        ByteArrayOutputStream log = new ByteArrayOutputStream();
-        System.setOut(new PrintStream(log));
-        try (var app = new SpringApplicationBuilder(Programs.Bank.class)
-                .sources(Class.forName(Programs.class.getName() + "$" + program)).web(WebApplicationType.NONE)
-                .properties("url=" + bank.jdbcUrl(), "verdict.nodes=" + cluster.nodes().get(0),
-                        "verdict.datasource.resource=bank", "verdict.jms.resource=unused", "logging.level.root=warn")
-                .run()) {
+    @CsvSource({"1, SecondManager, local, local would commit, local-transaction-managers=local",
+        "2, OnlyManager, local, local would commit, local-transaction-managers=local",
+        "3, Reports, transactionManager, reports would stay outside, non-transactional-data-sources=reports",
+        "4, LocalJpa, local, local would commit, local-transaction-managers=local"})
+    void itRunsOnlyWithItsProperty(int account, String program, String manager, String problem, String property)
+            throws Exception {
+        assertRefused(problem, application(program));
+        try (var app = application(program).run("--verdict." + property)) {
             var method = new TransactionTemplate(app.getBean(manager, PlatformTransactionManager.class));
             method.executeWithoutResult(status -> debit(app, account));
             method.executeWithoutResult(status -> {
                 debit(app, account);
                 status.setRollbackOnly();
             });
-        } finally {
-            System.setOut(console);
         }
         assertEquals(95, bank.balance(account));
-        assertTrue(log.toString().contains(warning), "no warning");
+    }
+
+    @Test
+    void unusedBrokerStopsTheStart() throws Exception {
+        assertRefused("no connection factory uses", application("Bank").properties("verdict.jms.resource=unused"));
+    }
+
+    private static SpringApplicationBuilder application(String program) throws ClassNotFoundException {
+        return new SpringApplicationBuilder(Programs.Bank.class)
+                .sources(Class.forName(Programs.class.getName() + "$" + program)).web(WebApplicationType.NONE)
+                .properties("url=" + bank.jdbcUrl(), "verdict.nodes=" + cluster.nodes().get(0),
+                        "verdict.datasource.resource=bank", "logging.level.root=off");
+    }
+
+    private static void assertRefused(String problem, SpringApplicationBuilder application) {
+        String text = assertThrows(IllegalStateException.class, application::run).getMessage();
+        assertTrue(text.contains(problem), text);
     }
 
     private static void debit(BeanFactory app, int account) {

@@ -1,6 +1,7 @@
 package dev.verdict.clinic.services;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import dev.verdict.jta.VerdictTransactionManager;
@@ -94,6 +95,13 @@ class JtaTenantsTest extends JpaBase {
             assertTrue(expected.hasSucceeded());
             assertEquals(expected, run(jta, text, isOpen));
         }
+    }
+
+    @Test
+    void aConnectionFromAnotherPoolIsRefused() throws Exception {
+        SchemasTest.source = pool;
+        assertFalse(runHere(jta.getBean(PlatformTransactionManager.class), jta.getBean(EntityManagerFactory.class),
+                "write{ insert }", false).hasSucceeded());
     }
 
     @Test

@@ -125,12 +125,14 @@ class RoutersTest extends ServicesBase {
 
     @ParameterizedTest
     @ValueSource(booleans = {true, false})
-    void theStartWarnsOfWhatIsNotAtomic(boolean isSprings) {
-        try (Warnings warnings = new Warnings()) {
-            application(isSprings).withBean(Orders.class).run(app -> assertNull(app.getStartupFailure()));
-            warnings.assertHas(EACH_STATEMENT);
-            warnings.assertHas("Orders uses @DSTransactional");
-        }
+    void whatIsNotAtomicStopsTheStart(boolean isSprings) {
+        application(isSprings).run(app -> assertTrue(app.getStartupFailure().getMessage().contains(EACH_STATEMENT)));
+        var chosen = application(isSprings).withPropertyValues("verdict.route-each-statement=false");
+        chosen.run(app -> assertNull(app.getStartupFailure()));
+        chosen.withBean(Orders.class)
+                .run(app -> assertTrue(app.getStartupFailure().getMessage().contains("Orders uses @DSTransactional")));
+        chosen.withBean(Orders.class).withPropertyValues("verdict.allow-ds-transactional=true")
+                .run(app -> assertNull(app.getStartupFailure()));
     }
 
     @Test
