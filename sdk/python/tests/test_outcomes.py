@@ -241,7 +241,8 @@ class Outcomes(unittest.TestCase):
             verdict.BranchTable(":memory:", Waiting.prepare, print, print)
 
     def test_the_first_examples_of_the_readme(self):
-        first, saga, *_ = re.findall(r"```python\n(.*?)```", (ROOT / "sdk/python/README.md").read_text(), re.S)
+        first, *others = re.findall(r"```python\n(.*?)```", (ROOT / "sdk/python/README.md").read_text(), re.S)
+        saga = next(source for source in others if "client.saga(" in source)
         printed = []
         with mock.patch.dict(os.environ, VERDICT_NODES=self.node.address):
             for source in (first, first.replace("alice, 30.00", "no"), saga):

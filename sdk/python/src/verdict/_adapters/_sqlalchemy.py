@@ -103,7 +103,7 @@ class SqlAlchemySession(DatabaseSession):
         self._other_engines: set[Any] = set()
         self._watched: set[Any] = set()
         self._used_before: list[Any] = []
-        self._has_deferred_commit = self._had_transaction = False
+        self._has_deferred_commit = self._had_transaction = self._is_rolled_back = False
 
     @classmethod
     def open(cls, owner: Any, is_async: bool) -> Steps[DatabaseSession]:
@@ -253,7 +253,13 @@ class SqlAlchemySession(DatabaseSession):
         is_other_connection = hasattr(bind, "in_transaction") and bind is not self._connection
         if is_other_connection and not self.may_write_elsewhere and bind not in self._watched:
             self._watched.add(bind)
-            _listen(self._patches, bind, "before_cursor_execute", lambda *arguments: refuse_write(*arguments))
+            _listen(self._patches, bind, "before_cursor_execute", lambda *arguments: self._refuse_write(*arguments))
+
+    def _refuse_write(self, *arguments: Any) -> None:
+        # After a rollback the session takes a new connection, which would be mistaken for that of another engine.
+        if self._is_rolled_back:
+            raise RuntimeError(_ROLLED_BACK)
+        refuse_write(*arguments)
 
     def _other_connections(self) -> list[Any]:
         """The connections that the session commits locally, after the outcome."""
@@ -262,7 +268,7 @@ class SqlAlchemySession(DatabaseSession):
 
     def _intercept_end(self, branch: EndHandler) -> None:
         """Each way to end a transaction leads to one of these methods, before the listeners of its event."""
-        connection, has_ended = self._connection, False
+        connection = self._connection
         commit, rollback = connection._commit_impl, connection._rollback_impl
         rollback_two_phase = connection._rollback_twophase_impl
 
@@ -271,9 +277,8 @@ class SqlAlchemySession(DatabaseSession):
                 raise RuntimeError(_ROLLED_BACK)
 
         def roll_back(end: Callable[..., None], *arguments: object) -> None:
-            nonlocal has_ended
-            if branch.is_enlisted() and not has_ended:
-                has_ended = True
+            if branch.is_enlisted() and not self._is_rolled_back:
+                self._is_rolled_back = True
                 self._wait(branch.roll_back_early())
                 # A session would go on with another connection, and either might have autocommit.
                 _check_each_use(_blocking(self._owner), check, check, self._patches)
