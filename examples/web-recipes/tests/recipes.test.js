@@ -55,7 +55,7 @@ test("Stripe keeps the promises", async (t) => {
 test("a REST server that ignores the key is found out, and keeps no record of the trial", async (t) => {
   const router = jsonServer.router({ bookings: [] });
   const url = await listen(t, createServer(jsonServer.create().use(router)));
-  writeFileSync(config, `[web.rooms]\naction = "${url}/bookings"\nundo = "DELETE ${url}/bookings/{id}"\n`);
+  writeFileSync(config, `[web.rooms]\naction = "${url}/bookings"\nundo = "DELETE ${url}/bookings/{id}"\nreferences = "payload"\n`);
   const report = await tryService("rooms", { paid: { $result: "1/id" } }, "--result", '{"id": 7}');
   assert.match(report, /^exit 1\n[^]*FAILED +a repeat gets the same answer: id is 3 instead of/);
   assert.match(report, /FAILED +a repeat of the undo succeeds: .*status 404/);

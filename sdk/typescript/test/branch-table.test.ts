@@ -230,7 +230,8 @@ test("SQLite: events are written and applied in the transactions of their caller
     "verdict-id": id, "verdict-topic": "trip.booked", "verdict-key": "trip 7", "verdict-time": String(Date.now() * 1000),
     "verdict-source": "s", "verdict-position": "1",
   }, "{}");
-  assert.deepEqual([inbox.once(database, published), inbox.once(database, published)], [true, false]);
+  const once = database.transaction(() => inbox.once(database, published));
+  assert.deepEqual([once(), once()], [true, false]);
   database.close();
 });
 
