@@ -18,6 +18,7 @@ async fn an_abort_says_when_a_statement_may_have_committed() {
     let cluster = Cluster::start_with_config(&tables).await;
     let verdict = cluster.client();
     let bank = Postgres::open(&verdict, name("bank"), pool(&server.dsn(APP, "bank"), 4).unwrap()).await.unwrap();
+    let bank = bank.without_commit_guard();
     let pay_then = async |statements: &str| -> Transaction {
         let mut payment = verdict.transaction();
         let session = bank.enlist(&mut payment).await.unwrap();

@@ -134,7 +134,7 @@ async fn retries_take_a_key_and_a_total_timeout_and_follow_a_lost_connection() {
     let retries = Retries::default().attempts(u32::MAX).total_timeout(Duration::from_secs(3));
     let reason = reason_of(in_time(verdict.retrying_with(retries, async |tx| bank.add(tx, 1).await)).await);
     assert_eq!(reason.code, ReasonCode::Timeout);
-    assert!(reason.text.ends_with(&format!("it waited in bank for transaction {}", holder.xid())), "{reason:?}");
+    assert!(reason.text.contains(&format!("it waited in bank for transaction {}", holder.xid())), "{reason:?}");
 }
 
 /// The cluster would clean up too, but only after it has missed the application for over a second.

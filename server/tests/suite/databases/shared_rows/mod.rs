@@ -164,8 +164,9 @@ async fn in_postgresql_also_behind_pgbouncer() {
     for (verdict, length) in [(verdict.clone(), 33), (verdict.without_branch_names(), 6)] {
         let read = verdict.atomic(async |tx| {
             let Session::Postgres(session) = shop.enlist(tx).await? else { unreachable!() };
-            let show = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SHOW application_name";
-            Ok(texts(&*session.connection().await?, show).await.remove(0).unwrap())
+            let connection = session.connection().await?;
+            connection.batch_execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").await?;
+            Ok(texts(&connection, "SHOW application_name").await.remove(0).unwrap())
         });
         let name = read.await.unwrap();
         assert!(name.starts_with("o'neil") && name.len() == length, "{name}");
