@@ -300,7 +300,9 @@ test("events are written and applied in the transactions of their callers", asyn
   await outbox.add(database, "trip.booked", { key: "trip 7", payload: { seat: "A2" } });
   await database.query("ROLLBACK");
   const event = { key: "trip 7", payload: { seat: "A3" }, version: 3, headers: { a: "b" } };
+  await database.query("BEGIN");
   const id = await outbox.add(database, "trip.booked", event);
+  await database.query("COMMIT");
   const { rows } = await database.query("SELECT id, key, version::int, payload, headers FROM verdict_outbox");
   assert.deepEqual(rows, [{ id, key: "trip 7", version: 3, payload: Buffer.from('{"seat":"A3"}'), headers: '{"a":"b"}' }]);
 
@@ -313,7 +315,11 @@ test("events are written and applied in the transactions of their callers", asyn
   await database.query("BEGIN");
   assert.equal(await inbox.once(database, published), true);
   await database.query("ROLLBACK");
+  await database.query("BEGIN");
   assert.equal(await inbox.once(database, published), true, "the consumer died before its commit");
+  await database.query("COMMIT");
+  await database.query("BEGIN");
   assert.equal(await inbox.once(database, published), false);
+  await database.query("COMMIT");
   database.release();
 });
