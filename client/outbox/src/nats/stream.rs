@@ -70,7 +70,7 @@ async fn is_single_server(context: &Context, config: &Config) -> bool {
     refusal.is_some_and(|refusal| refusal.error_code() == ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED)
 }
 
-/// `max_age` is none: it is the time for which an operator has chosen to keep events.
+/// Why the stream can lose events, if it can. `max_age` is allowed, because it is the operator's chosen retention.
 fn find_danger(config: &Config) -> Option<&'static str> {
     let has_size_limit = config.max_bytes > 0 || config.max_messages > 0;
     if config.storage == StorageType::Memory {
