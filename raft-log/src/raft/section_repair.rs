@@ -1,5 +1,6 @@
 //! Finds damage in the sections that stay on disk, and replaces them by the copies of peers while the replica runs.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
@@ -82,6 +83,7 @@ async fn ask<M: StateMachine>(running: &Running<M>, peer: NodeId) -> io::Result<
     let mut within = FIRST_TIMEOUT;
     let mut pause = options.heartbeat;
     loop {
+        let mut undelivered = BTreeSet::new();
         for section in files.damaged().iter().filter(|section| files.is_damaged(section)) {
             let id = section.id.as_str();
             match timeout(within, fetch_section(&**link, peer, &section_info(section))).await {
@@ -100,9 +102,24 @@ async fn ask<M: StateMachine>(running: &Running<M>, peer: NodeId) -> io::Result<
                 Ok(_) => {}
                 Err(_) => within = within.saturating_mul(2),
             }
+            if files.is_damaged(section) {
+                undelivered.insert(section.clone());
+            }
         }
-        sleep(pause).await;
-        pause = CHECK_EVERY.min(pause * 2);
+        // The state machine finds damaged sections one after another, and waits for each. So only those that this peer
+        // has not delivered wait for a longer pause.
+        pause = if undelivered.is_empty() { options.heartbeat } else { CHECK_EVERY.min(pause * 2) };
+        timeout(pause, other_damage(running, &undelivered)).await.ok();
+    }
+}
+
+/// Takes at least one heartbeat, so that a disk that damages each copy is not rewritten without a pause.
+async fn other_damage<M: StateMachine>(running: &Running<M>, known: &BTreeSet<StoredSection>) {
+    loop {
+        sleep(running.options.heartbeat).await;
+        if !running.snapshots.files.damaged().is_subset(known) {
+            return;
+        }
     }
 }
 
