@@ -97,11 +97,11 @@ pub mod tls;
 pub mod wire;
 
 pub use client::{
-    AtomicError, AuditPage, Backoff, BeginOnce, Branch, BranchStatus, CallError, Clock, ClusterLimits, ClusterSettings,
-    ClusterStatus, ClusterUpgrade, DatabaseCheck, Decision, Enlisted, HistoryPage, HistoryQuery, Instruction,
-    LimitStatus, ListQuery, LocalBranch, MemberChange, MemberProgress, Message, NodeStatus, NodeVersion, NotAnswered,
-    Options, OptionsError, PreparedBranch, RefusalCode, ResourceStatus, ResultError, Retries, Saga, SagaOutcome,
-    SagaResults, SagaStatus, SagaStep, Session, SettingsChange, Settled, Signal, Stamp, StartedSaga, Step,
+    AgentPlace, AtomicError, AuditPage, Backoff, BeginOnce, Branch, BranchStatus, CallError, Clock, ClusterLimits,
+    ClusterSettings, ClusterStatus, ClusterUpgrade, DatabaseCheck, Decision, Enlisted, HistoryPage, HistoryQuery,
+    Instruction, LimitStatus, ListQuery, LocalBranch, MemberChange, MemberProgress, Message, NodeStatus, NodeVersion,
+    NotAnswered, Options, OptionsError, PreparedBranch, RefusalCode, ResourceStatus, ResultError, Retries, Saga,
+    SagaOutcome, SagaResults, SagaStatus, SagaStep, Session, SettingsChange, Settled, Signal, Stamp, StartedSaga, Step,
     StepAttempts, StepDetails, StreamRetry, StreamRouter, SystemClock, Transaction, TransactionPage, TransactionStatus,
     Transition, Verdict, Voted, Watch, WatchEvent, WatchQuery, endpoint, with_causes,
 };

@@ -47,7 +47,7 @@ type Participant interface {
 }
 
 // A BranchTable is a participant whose work is in its own database. It records each call in the local transaction T of
-// that work, so the work happens once, and never after its undo. Each one needs its own database or schema.
+// that work, so the work happens once, and never after its undo.
 //
 // The functions must not end T, and run again if the database aborts it. After an error or a panic the cluster repeats
 // the call, unless Do has returned a [Refusal] or violated a constraint.

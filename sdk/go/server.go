@@ -31,11 +31,8 @@ func (c *Client) NewServer(ctx context.Context, participants ...Participant) (*S
 		} else if err != nil {
 			return nil, err
 		}
-		for other, earlier := range byName {
-			// One would confirm and undo the other's branches.
-			if other == name || earlier.Place() == opened.Place() {
-				return nil, invalid("%s and %s need different names, and each its own database or schema", other, name)
-			}
+		if byName[name] != nil {
+			return nil, invalid("two participants need different names, and both have %s", name)
 		}
 		byName[name] = opened
 	}

@@ -29,7 +29,7 @@ BOUNDS = {
     "python": (2, 4, 2, 4, 6),
     # Two branches in PostgreSQL, on new connections of asyncpg.
     "asyncio": (14, 10, 0, 4, 6),
-    "typescript": (2, 4, 2, 2, 6),
+    "typescript": (2, 4, 2, 3, 6),
     # With the reset of the session, which runs in the background.
     "rust": (3, 9, 2, 5, 16),
     # Its driver has no pool, so a step includes a login.

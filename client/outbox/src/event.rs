@@ -69,19 +69,20 @@ impl Event {
         serde_json::to_string(&self.headers).unwrap_or_default()
     }
 
-    /// Reads the column `headers`, which other programs write too: a JSON object. Whatever it holds, the event is published.
+    /// Reads the column `headers`, which other programs write too: a JSON object, `null` or nothing.
     #[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
-    pub(crate) fn read_headers(text: &str) -> BTreeMap<String, String> {
-        let headers: BTreeMap<String, serde_json::Value> = serde_json::from_str(text).unwrap_or_else(|_| {
-            // They may contain a credential, so they are not logged.
-            tracing::warn!("published an event without its headers, which are no JSON object");
-            BTreeMap::new()
-        });
+    pub(crate) fn read_headers(text: &str) -> Result<BTreeMap<String, String>, &'static str> {
+        if text.trim().is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        // They may contain a credential, which the parser's error could quote.
+        let headers: Option<BTreeMap<String, serde_json::Value>> =
+            serde_json::from_str(text).map_err(|_| "the headers are no JSON object")?;
         let text = |value| match value {
             serde_json::Value::String(text) => text,
             other => other.to_string(),
         };
-        headers.into_iter().map(|(name, value)| (name, text(value))).collect()
+        Ok(headers.into_iter().flatten().map(|(name, value)| (name, text(value))).collect())
     }
 
     /// The bytes of all parts whose length varies.

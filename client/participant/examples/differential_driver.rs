@@ -58,7 +58,6 @@ struct Second {
 struct Setup {
     isolation: Option<Setting>,
     read_only: Option<Setting>,
-    guard: bool,
 }
 
 #[derive(Deserialize)]
@@ -276,7 +275,6 @@ impl Driver {
         }
         match self.resource(&run.database, &run.setup).await? {
             Resource::Postgres(resource) => {
-                let resource = if run.setup.guard { resource.guard_commit() } else { resource };
                 let session = resource.enlist(transaction).await?;
                 player.play(&*session.connection().await?, &run.steps).await?;
             }

@@ -13,7 +13,7 @@
 )]
 
 use bytes::Bytes;
-use verdict_types::{BranchId, Conclusion, Outcome, Reason, StepOutput, StepResult};
+use verdict_types::{BranchId, Conclusion, Outcome, Reason, ResourceName, StepOutput, StepResult};
 
 use crate::{
     NotAnswered, OnePhase, Prepare, Purpose, Reservation, Settle, Settled, Stamp, Voted,
@@ -32,12 +32,29 @@ pub(crate) struct Row {
     pub(crate) result: Vec<u8>,
     /// Whether it is a step of a saga, which its outcome does not show. Only the tables that limit a call's time store it.
     pub(crate) is_step: bool,
+    /// The resource that has prepared the branch. Rows of release 0.1.5 and earlier have none.
+    pub(crate) owner: Option<String>,
 }
 
 impl Row {
     /// Without a payload or a reason.
     pub(crate) fn bare(record: Record) -> Self {
-        Self { record, payload: Bytes::new(), reason: None, result: Vec::new(), is_step: false }
+        Self { record, payload: Bytes::new(), reason: None, result: Vec::new(), is_step: false, owner: None }
+    }
+
+    /// Records whose branch it is. Only prepared branches are listed, so no other one meets another resource.
+    pub(crate) fn owned_by(self, resource: &ResourceName) -> Self {
+        Self { owner: (self.record == Record::Prepared).then(|| resource.to_string()), ..self }
+    }
+
+    /// The value of the column `source_code`. A prepared branch has no refusal, so its owner needs no column of its own.
+    pub(crate) fn stored_code(&self) -> Option<&str> {
+        self.reason.as_ref().map(|reason| reason.source_code.as_str()).or(self.owner.as_deref())
+    }
+
+    /// The opposite of [`Self::stored_code`].
+    pub(crate) fn read_owner(record: Record, stored_code: Option<&str>) -> Option<String> {
+        stored_code.filter(|_| record == Record::Prepared).map(str::to_owned)
     }
 
     /// The value of the column `result`. NULL shows that the branch is no step.
@@ -59,6 +76,18 @@ pub(crate) trait Call: Send + Sync {
     fn branch(&self) -> BranchId;
 
     fn stamp(&self) -> &Stamp;
+
+    fn resource(&self) -> &ResourceName;
+
+    /// Resources that share a table list each other's branches, and would end them with the wrong functions.
+    fn require_owner(&self, known: Option<&Row>) -> Result<(), NotAnswered> {
+        match known.and_then(|row| row.owner.as_deref()) {
+            Some(owner) if owner != self.resource().as_str() => Err(NotAnswered::unavailable(format!(
+                "the branch belongs to {owner}, which shares this table: only a process that serves {owner} can end it"
+            ))),
+            _ => Ok(()),
+        }
+    }
 
     /// Whether it runs a step of a saga.
     #[cfg(any(feature = "mysql", feature = "postgres"))]
@@ -97,6 +126,7 @@ impl Refusable {
 
 /// What to do in one local transaction.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "each call makes one, and takes it apart at once")]
 pub(crate) enum Plan<A> {
     /// Change nothing.
     Answer(A),
@@ -143,6 +173,10 @@ impl Call for Prepare {
 
     fn stamp(&self) -> &Stamp {
         &self.stamp
+    }
+
+    fn resource(&self) -> &ResourceName {
+        &self.resource
     }
 
     #[cfg(any(feature = "mysql", feature = "postgres"))]
@@ -218,6 +252,10 @@ impl Call for SettleCall {
         &self.request.stamp
     }
 
+    fn resource(&self) -> &ResourceName {
+        &self.request.resource
+    }
+
     fn plan(&self, known: Option<Row>, expired: bool) -> Plan<Settled> {
         let record = known.as_ref().map(|known| known.record);
         let (step, finish, ended) = match self.outcome {
@@ -252,6 +290,10 @@ impl Call for OnePhase {
 
     fn stamp(&self) -> &Stamp {
         &self.stamp
+    }
+
+    fn resource(&self) -> &ResourceName {
+        &self.resource
     }
 
     #[cfg(any(feature = "mysql", feature = "postgres"))]
@@ -338,7 +380,7 @@ mod tests {
 
     use serde::Deserialize;
     use verdict_client::wire::ToWire as _;
-    use verdict_types::{ClusterId, LogTime, ResourceName, StepContext, Xid};
+    use verdict_types::{ClusterId, LogTime, StepContext, Xid};
 
     use super::*;
 

@@ -44,6 +44,8 @@ const UNDO_TIME: u32 = 0xFF << 24;
 const KEY_LIFETIME: Duration = Duration::from_hours(23);
 /// Makes the cluster show that the step is not undone.
 const NO_UNDO: &str = "VERDICT_NO_UNDO";
+/// Makes the cluster repeat the undo if it knows that the step is done.
+const NOT_RECORDED: &str = "VERDICT_NO_RECORD";
 const MAX_COUNTED: usize = 10_000;
 
 /// Why a provider has not answered. The call is repeated with the same key.
@@ -360,16 +362,18 @@ impl<T: ResourceManager, H: ExternalHandler> ResourceManager for ExternalStep<T,
 
     async fn rollback(&self, about: Settle) -> Result<Settled, NotAnswered> {
         let asked = Asked { about, is_last: false, is_retriable: false, is_rollback: true };
-        if let Ok(result) = self.answer(&asked, Err(cancelled())).await?
+        let answer = self.answer(&asked, Err(cancelled())).await?;
+        if let Ok(result) = &answer
             && self.undo != Undo::Never
         {
-            let step = StepCall::of_done_step(asked.about.branch, &asked.about.payload, &result);
+            let step = StepCall::of_done_step(asked.about.branch, &asked.about.payload, result);
             let since_ms = self.first_time(&asked, UNDO_TIME).await?;
             self.attempt(step.undo_key(), since_ms, false, async { self.handler.undo(&step).await }).await?;
         }
         let may_stand = self.undo == Undo::Never && matches!(self.read(&asked, INTENTION).await?, Some(Ok(_)));
         let settled = self.table.rollback(asked.about).await?;
-        Ok(Settled { reason: settled.reason.or(may_stand.then(|| Reason::refused(NO_UNDO, "", false))), ..settled })
+        let remark = if may_stand { Some(NO_UNDO) } else { answer.is_err().then_some(NOT_RECORDED) };
+        Ok(Settled { reason: settled.reason.or(remark.map(|text| Reason::refused(text, "", false))), ..settled })
     }
 
     async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {

@@ -178,10 +178,11 @@ impl Participants {
         self.attachment.as_ref().map(Attachment::status)
     }
 
-    /// The gRPC service, to be passed to `ParticipantServer::new`.
+    /// The gRPC service, to be passed to `ParticipantServer::new`. It answers other machines only over TLS, unless the
+    /// client's options have `insecure`.
     #[must_use]
     pub fn handlers(&self) -> Handlers {
-        Handlers { dispatcher: self.dispatcher.clone() }
+        Handlers { dispatcher: self.dispatcher.clone(), answers_anybody: self.verdict.is_insecure() }
     }
 
     /// Stops gracefully: refuses new requests, waits for running ones, and sends their replies before it closes the
@@ -288,30 +289,56 @@ impl Dispatcher {
 #[derive(Clone, Debug)]
 pub struct Handlers {
     dispatcher: Arc<Dispatcher>,
+    answers_anybody: bool,
+}
+
+impl Handlers {
+    /// Whoever is answered can commit and cancel branches. Without TLS, only this machine's callers are known.
+    fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
+        if !self.answers_anybody && is_plain_and_remote(&request) {
+            let text = "this participant answers other machines only over TLS: serve it with `Tls::accept`, attach it \
+                        instead, or set `insecure` in its client's options";
+            return Err(Status::permission_denied(text));
+        }
+        Ok(request.into_inner())
+    }
+}
+
+#[cfg(not(madsim))]
+fn is_plain_and_remote<T>(request: &Request<T>) -> bool {
+    // A connection with TLS has another type.
+    let plain = request.extensions().get::<tonic::transport::server::TcpConnectInfo>();
+    plain.and_then(|connection| connection.remote_addr).is_some_and(|caller| !caller.ip().to_canonical().is_loopback())
+}
+
+/// The simulation has no TLS.
+#[cfg(madsim)]
+fn is_plain_and_remote<T>(_: &Request<T>) -> bool {
+    false
 }
 
 #[tonic::async_trait]
 impl Participant for Handlers {
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Result<Response<v1::PrepareResponse>, Status> {
-        self.dispatcher.prepare(request.into_inner())?.reply.await.map(Response::new)
+        self.dispatcher.prepare(self.admit(request)?)?.reply.await.map(Response::new)
     }
 
     async fn commit(&self, request: Request<v1::SettleRequest>) -> Result<Response<v1::SettleResponse>, Status> {
-        self.dispatcher.commit(request.into_inner())?.reply.await.map(Response::new)
+        self.dispatcher.commit(self.admit(request)?)?.reply.await.map(Response::new)
     }
 
     async fn rollback(&self, request: Request<v1::SettleRequest>) -> Result<Response<v1::SettleResponse>, Status> {
-        self.dispatcher.rollback(request.into_inner())?.reply.await.map(Response::new)
+        self.dispatcher.rollback(self.admit(request)?)?.reply.await.map(Response::new)
     }
 
     async fn commit_one_phase(
         &self,
         request: Request<v1::OnePhaseRequest>,
     ) -> Result<Response<v1::OnePhaseResponse>, Status> {
-        self.dispatcher.commit_one_phase(request.into_inner())?.reply.await.map(Response::new)
+        self.dispatcher.commit_one_phase(self.admit(request)?)?.reply.await.map(Response::new)
     }
 
     async fn recover(&self, request: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverResponse>, Status> {
-        self.dispatcher.recover(request.into_inner()).await.map(Response::new)
+        self.dispatcher.recover(self.admit(request)?).await.map(Response::new)
     }
 }

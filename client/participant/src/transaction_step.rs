@@ -90,7 +90,7 @@ impl<H: TransactionHandler> TransactionStep<H> {
     async fn retriable_had_committed(&self, step: BranchId) -> Result<bool, NotAnswered> {
         match self.verdict.begin_once(key(step), MAX_VOTE).await.map_err(unavailable)? {
             BeginOnce::Started(transaction) => {
-                transaction.rollback("the step was done by hand").await.map_err(unavailable)?;
+                _ = transaction.rollback("the step was done by hand").await.map_err(unavailable)?;
                 Ok(false)
             }
             BeginOnce::Existing(status) if status.decision.is_some() => Ok(true),

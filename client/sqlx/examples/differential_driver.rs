@@ -51,7 +51,6 @@ impl Stack for Postgres {
     ) -> Fallible<()> {
         let name = text(&run["database"]["resource"]).try_into()?;
         let resource = PgResource::open(verdict, name, player.pool.clone()).await?;
-        let resource = if run["setup"]["guard"] == true { resource.guard_commit() } else { resource };
         player.play(&mut *resource.enlist(tx).await?.connection().await?, run).await
     }
 }

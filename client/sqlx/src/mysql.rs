@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sqlx::{Executor, MySql, MySqlConnection, MySqlPool, Row as _, mysql::MySqlRow};
-use verdict_client::{NotAnswered, ResourceName, Transaction, Verdict};
+use verdict_client::{AgentPlace, NotAnswered, ResourceName, Transaction, Verdict};
 use verdict_participant::driver::{
     Connection as _, Row, ServerError, async_trait,
     mysql::{self, AccessMode, Driver, Problem, Resource, SET_UP_SESSION, SessionBranch},
@@ -31,7 +31,7 @@ impl MySqlResource {
     /// # Errors
     /// [`Error`], which names the remedy.
     pub async fn open(verdict: &Verdict, resource: ResourceName, pool: MySqlPool) -> Result<Self, Error> {
-        let opened = Resource::open(verdict, resource.clone(), Pool(pool)).await;
+        let opened = Resource::open(verdict, resource.clone(), Pool(pool), AgentPlace::Nodes).await;
         opened.map(Self).map_err(|problem| explain(resource, problem))
     }
 

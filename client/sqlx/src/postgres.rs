@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sqlx::{Executor, PgConnection, PgPool, Postgres, Row as _, postgres::PgRow};
-use verdict_client::{ResourceName, Transaction, Verdict};
+use verdict_client::{AgentPlace, ResourceName, Transaction, Verdict};
 use verdict_participant::driver::{
     Connection as _, Row, ServerError, async_trait,
     postgres::{Driver, Pooled, Problem, Resource, SessionBranch},
@@ -30,7 +30,7 @@ impl PgResource {
     /// # Errors
     /// [`Error`], which names the remedy.
     pub async fn open(verdict: &Verdict, resource: ResourceName, pool: PgPool) -> Result<Self, Error> {
-        let opened = Resource::open(verdict, resource.clone(), Pool(pool)).await;
+        let opened = Resource::open(verdict, resource.clone(), Pool(pool), AgentPlace::Nodes).await;
         opened.map(Self).map_err(|problem| explain(resource, problem))
     }
 
@@ -57,13 +57,6 @@ impl PgResource {
     #[must_use]
     pub fn without_commit_guard(mut self) -> Self {
         self.0.guards_commit = false;
-        self
-    }
-
-    /// Makes a `COMMIT` among the application's statements fail and roll back. That is the default.
-    #[must_use]
-    pub fn guard_commit(mut self) -> Self {
-        self.0.guards_commit = true;
         self
     }
 }

@@ -17,6 +17,15 @@ pub enum DatabaseCheck {
     Unchecked(String),
 }
 
+/// Who settles the branches that an application leaves in a database.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AgentPlace {
+    Nodes,
+    /// The cluster cannot see whether a participant does that, so the application has to say so.
+    Participant,
+}
+
 impl Verdict {
     /// For `verdict-participant`, which reads `database` and `server`.
     ///
@@ -28,6 +37,7 @@ impl Verdict {
         resource: &ResourceName,
         database: &str,
         server: &str,
+        agent: AgentPlace,
     ) -> Result<DatabaseCheck, CallError> {
         let send = |channel, request| async move {
             match DatabasesClient::new(channel).check_database(request).await {
@@ -41,7 +51,12 @@ impl Verdict {
         let resource = resource.to_string();
         let database = database.to_owned();
         let server = server.to_owned();
-        let request = v1::CheckDatabaseRequest { resource, database, server, allow_participant: true };
+        let request = v1::CheckDatabaseRequest {
+            resource,
+            database,
+            server,
+            allow_participant: agent == AgentPlace::Participant,
+        };
         let reply = self.caller.call(self.deadline, request, send, Ok).await?;
         Ok(match reply {
             _ if !reply.mismatch.is_empty() => DatabaseCheck::Mismatch(reply.mismatch),

@@ -33,6 +33,7 @@ pub struct Verdict {
     clock: Arc<dyn Clock>,
     pub(super) holds: bool,
     pub(super) names_branches: bool,
+    insecure: bool,
 }
 
 impl Verdict {
@@ -42,7 +43,21 @@ impl Verdict {
     /// [`OptionsError`] if `options` name no node or an invalid address.
     pub fn new(options: Options) -> Result<Self, OptionsError> {
         let caller = Arc::new(Caller::new(&options)?);
-        Ok(Self { caller, deadline: options.deadline, clock: options.clock, holds: true, names_branches: true })
+        Ok(Self {
+            caller,
+            deadline: options.deadline,
+            clock: options.clock,
+            holds: true,
+            names_branches: true,
+            insecure: options.insecure,
+        })
+    }
+
+    /// See [`Options::insecure`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_insecure(&self) -> bool {
+        self.insecure
     }
 
     /// A clone whose calls have another deadline.

@@ -42,7 +42,7 @@ mod window;
 pub use self::{
     answers::{NotAnswered, Settled, Stamp, Voted, with_causes},
     atomic::AtomicError,
-    database_check::DatabaseCheck,
+    database_check::{AgentPlace, DatabaseCheck},
     error::{CallError, RefusalCode},
     handle::Verdict,
     history::{HistoryPage, HistoryQuery},

@@ -54,7 +54,7 @@ pub struct Options {
     pub connector: Connector,
     /// A token that is sent with each call, for a caller without a certificate. Default: none.
     pub token: Option<String>,
-    /// Allows a token to go to other machines without TLS. Default: `false`.
+    /// Allows a token to go to other machines without TLS, and a participant to answer them. Default: `false`.
     pub insecure: bool,
     /// The wall clock. Default: [`SystemClock`].
     pub clock: Arc<dyn Clock>,

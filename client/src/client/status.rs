@@ -35,6 +35,7 @@ pub struct Enlisted {
 
 /// The recorded outcome of a transaction. It never changes, and is forgotten after the retention period.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the transaction may be aborted: check `outcome`, or use `atomic`"]
 pub struct Decision {
     /// The transaction.
     pub xid: Xid,

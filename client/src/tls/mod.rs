@@ -37,6 +37,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, server::TlsStream};
 use tonic::transport::{Channel, Endpoint};
+use verdict_types::Role;
 
 pub use self::identity::{Identity, InvalidIdentity};
 use crate::connector::{Server, socket};
@@ -164,7 +165,7 @@ impl Tls {
         TlsAcceptor::from(self.loaded().web).accept(socket).await
     }
 
-    /// Accepts a connection. Returns it with the owner of the other side's certificate.
+    /// Accepts a connection. Returns it with the owner of the other side's certificate. A participant accepts only nodes.
     ///
     /// # Errors
     /// The other side has no valid certificate of this cluster, or is gone. Limit the time that this may take.
@@ -173,7 +174,12 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let (stream, identity) = self.accept_anybody(socket).await?;
-        Ok((stream, identity.ok_or_else(|| io::Error::other("no certificate"))?))
+        let identity = identity.ok_or_else(|| io::Error::other("no certificate"))?;
+        // Whoever calls a participant can commit and cancel its branches.
+        if self.loaded().identity.caller.role == Role::Participant && identity.caller.role != Role::Node {
+            return Err(io::Error::other(format!("{identity} is no node, and only nodes may call a participant")));
+        }
+        Ok((stream, identity))
     }
 
     /// As [`Self::accept`], but the other side may do without a certificate. Then each of its calls needs a token.

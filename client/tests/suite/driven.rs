@@ -261,7 +261,7 @@ async fn a_branch_whose_vote_was_lost_counts_as_refused_and_is_rolled_back() {
     let refused = Session::voting(Ok(Voted::refused(Reason::refused("no money", "42", false))));
     let reader = Session::voting(Ok(Voted::READ_ONLY));
     let node = node(|call| matches!(call, Call::Commit(_)).then_some(ABORTED));
-    transaction(&node, &[&lost, &refused, &reader]).commit().await.unwrap();
+    _ = transaction(&node, &[&lost, &refused, &reader]).commit().await.unwrap();
     let votes = [(1, v1::Vote::Refused), (2, v1::Vote::Refused), (3, v1::Vote::ReadOnly)];
     assert_eq!(node.calls()[0], Call::Commit(votes.to_vec()));
     assert_eq!(lost.requests(), [Request::Prepare, ROLLBACK]);
@@ -312,7 +312,7 @@ async fn only_added_branches_can_be_driven_or_get_a_vote() {
     assert_eq!(transaction.set_vote(3, Voted::PREPARED).unwrap_err().code(), unknown);
     let enlisted: Enlisted = transaction.enlist("wallet".try_into().unwrap(), "3.00".into()).await.unwrap();
     transaction.set_vote(enlisted.branch.number, Voted::PREPARED).unwrap();
-    transaction.commit().await.unwrap();
+    _ = transaction.commit().await.unwrap();
     assert_eq!(node.calls()[1], Call::Commit(vec![(1, v1::Vote::Prepared)]));
     let verdict = Verdict::new(options(&[node.address])).unwrap();
     verdict.report_settled(transaction.xid(), vec![(enlisted, Settlement::HeuristicMixed)]).await.unwrap();

@@ -35,7 +35,7 @@ async fn the_client_switches_to_the_leader_that_a_follower_names() {
     let verdict = Verdict::new(options(&[follower.address, address])).unwrap();
     let start = Instant::now();
     for _ in 0..3 {
-        transaction(&verdict).commit().await.unwrap();
+        _ = transaction(&verdict).commit().await.unwrap();
     }
     assert!(start.elapsed() < Duration::from_secs(2), "the client calls a named leader without a pause");
     assert_eq!((follower.call_count(), leader.call_count()), (1, 3));
@@ -49,7 +49,7 @@ async fn the_client_learns_the_address_of_an_unconfigured_leader() {
     let follower = Node::start(move |_| Answer::Led(address));
     let verdict = Verdict::new(options(&[follower.address])).unwrap();
     for _ in 0..3 {
-        transaction(&verdict).commit().await.unwrap();
+        _ = transaction(&verdict).commit().await.unwrap();
     }
     assert_eq!((follower.call_count(), leader.call_count()), (1, 2));
 }
@@ -60,7 +60,7 @@ async fn an_unreachable_node_costs_only_a_short_pause() {
     let node = Node::start(|_| COMMITTED);
     let verdict = Verdict::new(options(&[dead(), node.address])).unwrap();
     let start = Instant::now();
-    transaction(&verdict).commit().await.unwrap();
+    _ = transaction(&verdict).commit().await.unwrap();
     assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
 }
 
@@ -77,7 +77,7 @@ async fn a_hanging_leader_does_not_use_up_the_deadline() {
     let verdict = Verdict::new(options(&[address, other.address])).unwrap();
     let transaction = transaction(&verdict);
     let start = Instant::now();
-    transaction.commit().await.unwrap();
+    _ = transaction.commit().await.unwrap();
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
     assert_eq!(hanging.xids(), [transaction.xid()], "it is suspected, so another node's hint does not lead back to it");
     assert_eq!(other.xids(), [transaction.xid(); 2]);
@@ -93,7 +93,7 @@ async fn only_timeouts_lengthen_the_attempt_timeout() {
     options.backoff = Backoff { initial: Duration::from_millis(1), max: Duration::from_millis(1) };
     options.deadline = Duration::from_secs(20);
     let start = Instant::now();
-    transaction(&Verdict::new(options).unwrap()).commit().await.unwrap();
+    _ = transaction(&Verdict::new(options).unwrap()).commit().await.unwrap();
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
 }
 
@@ -115,13 +115,13 @@ async fn a_call_is_not_sent_again_while_its_node_answers_others() {
     let start = Instant::now();
     // Five attempt timeouts.
     while start.elapsed() < Duration::from_secs(1) {
-        transaction(&verdict).commit().await.unwrap();
+        _ = transaction(&verdict).commit().await.unwrap();
         sleep(Duration::from_millis(10)).await;
     }
     let attempts = || leader.xids().into_iter().filter(|xid| *xid == slow_xid).count();
     assert_eq!((attempts(), other.call_count()), (1, 0));
     // Now the node is silent, and the call moves on to the other one.
-    slow.await.unwrap().unwrap();
+    _ = slow.await.unwrap().unwrap();
     assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
     assert_eq!((attempts(), other.xids()), (1, vec![slow_xid]));
 }
@@ -137,10 +137,10 @@ async fn a_call_that_was_lost_is_sent_again_although_its_node_answers_others() {
     let lost = tokio::spawn(async move { lost.commit().await });
     leader.called(|_| Some(())).await;
     while !lost.is_finished() {
-        transaction(&verdict).commit().await.unwrap();
+        _ = transaction(&verdict).commit().await.unwrap();
         sleep(Duration::from_millis(10)).await;
     }
-    lost.await.unwrap().unwrap();
+    _ = lost.await.unwrap().unwrap();
     let attempts = leader.xids().into_iter().filter(|xid| *xid == lost_xid).count();
     assert_eq!((attempts, other.call_count()), (2, 0));
 }
@@ -157,7 +157,7 @@ async fn calls_that_were_refused_together_do_not_return_together() {
     let calls = (0..50).map(|_| {
         let transaction = transaction(&verdict);
         tokio::spawn(async move {
-            transaction.commit().await.unwrap();
+            _ = transaction.commit().await.unwrap();
             Instant::now()
         })
     });
@@ -246,7 +246,7 @@ async fn an_overloaded_cluster_is_retried_after_the_requested_pause() {
     let node = Node::start(move |before| if before < 2 { overloaded(before) } else { COMMITTED });
     let verdict = Verdict::new(options(&[node.address])).unwrap();
     let start = Instant::now();
-    transaction(&verdict).commit().await.unwrap();
+    _ = transaction(&verdict).commit().await.unwrap();
     assert!(start.elapsed() >= Duration::from_millis(600), "{:?}", start.elapsed());
 
     let node = Node::start(overloaded);

@@ -75,7 +75,7 @@ async fn cancel_trip_and_booking(verdict: &Verdict, data: &Path, guarded: bool) 
     while !cancel_trip(&seats, "B1")? {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    verdict.resume(trip.xid()).rollback("the trip is cancelled").await?;
+    _ = verdict.resume(trip.xid()).rollback("the trip is cancelled").await?;
     trip.run_to_end().await?;
     let state: String = seats.query_row("SELECT state FROM seats WHERE seat = 'B1'", [], |row| row.get(0))?;
     let undo = if guarded { "releases the seat only if the booking still holds it" } else { "releases the seat" };

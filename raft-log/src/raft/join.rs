@@ -202,8 +202,8 @@ fn check_suspect(parts: &StartParts, replies: &Replies) -> Result<(), String> {
         replies.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|it| it.view.is_copy || it.vote.is_none()));
     let doubtful: BTreeSet<NodeId> = doubtful.map(|(peer, _)| *peer).chain(lost).chain([options.node]).collect();
     if folder.is_copy() && roster.current().get_joint_config().iter().any(|voters| is_majority_of(voters, &doubtful)) {
-        // A single node is often moved, and a volume may only have been mounted again.
-        if !parts.strict && (!folder.is_proven_copy() || roster.other_members(options.node).is_empty()) {
+        // A volume may only have been mounted again.
+        if !parts.strict && !folder.is_proven_copy() {
             tracing::warn!(
                 node = %options.node,
                 "accepted a data folder that seems to be a copy: no other node can show whether it is the latest. If it \

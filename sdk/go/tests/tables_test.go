@@ -129,3 +129,58 @@ func TestAParticipantAsksForAnOutcomeThatNobodySends(t *testing.T) {
 	equal(t, must(serve(t, node.Client, wallet(b)).Prepare(ctx, request)).Vote, pb.Vote_PREPARED)
 	waitFor(t, func() bool { return b.balance() == 100 })
 }
+
+func firstStep() *pb.PrepareRequest {
+	xid := must(verdict.ParseXID("019b2dcd-7c7a-7000-8000-000000000001"))
+	return &pb.PrepareRequest{
+		Stamp: &pb.Stamp{Cluster: xid[:]}, Branch: &pb.BranchId{Xid: xid[:], Number: 1}, Resource: "wallet", Payload: []byte("5"),
+	}
+}
+
+func outcomeOf(step *pb.PrepareRequest, resource string) *pb.SettleRequest {
+	return &pb.SettleRequest{Stamp: step.Stamp, Branch: step.Branch, Resource: resource}
+}
+
+func TestAResourceEndsNoBranchOfAnotherOneInItsTable(t *testing.T) {
+	inEachDatabase(t, func(t *testing.T, b book) {
+		other := wallet(b)
+		other.Resource = b.resource("seats")
+		own, foreign, step := serve(t, nil, wallet(b)), serve(t, nil, other), firstStep()
+		equal(t, must(own.Prepare(ctx, step)).Vote, pb.Vote_PREPARED)
+		fails[error](t, second(foreign.Commit(ctx, outcomeOf(step, "seats"))), "belongs to wallet")
+		fails[error](t, second(foreign.Rollback(ctx, outcomeOf(step, "seats"))), "belongs to wallet")
+		equal(t, b.balance(), 95)
+		must(own.Rollback(ctx, outcomeOf(step, "wallet")))
+		equal(t, b.balance(), 100)
+	})
+}
+
+func TestAnExternalStepTellsWhenItHasNoRecordToUndo(t *testing.T) {
+	inEachDatabase(t, func(t *testing.T, b book) {
+		leader := serve(t, nil, verdict.ExternalStep[*sql.Tx, int, int]{
+			Resource: b.resource("wallet"),
+			Do:       func(context.Context, verdict.Call[int]) (int, error) { return 0, nil },
+			Undo:     func(context.Context, verdict.Call[int], int) error { return nil },
+		})
+		known, unknown := firstStep(), firstStep()
+		known.Step, unknown.Branch.Number = &pb.StepContext{}, 2
+		equal(t, must(leader.Prepare(ctx, known)).Vote, pb.Vote_PREPARED)
+		for range 2 {
+			equal(t, must(leader.Rollback(ctx, outcomeOf(known, "wallet"))).Reason.GetText(), "")
+			equal(t, must(leader.Rollback(ctx, outcomeOf(unknown, "wallet"))).Reason.GetText(), "VERDICT_NO_RECORD")
+		}
+	})
+}
+
+func TestAnInputIsNotInTheTextOfPostgresStatements(t *testing.T) {
+	t.Parallel()
+	b := newBook(t, "postgres")
+	leader, step := serve(t, nil, wallet(b)), firstStep()
+	must(b.Exec(`CREATE TABLE seen (query text);
+		CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO seen VALUES (current_query()); RETURN NULL; END';
+		CREATE TRIGGER see AFTER UPDATE ON verdict_branch FOR EACH ROW EXECUTE FUNCTION see()`))
+	step.Payload = []byte("        5")
+	equal(t, must(leader.Prepare(ctx, step)).Vote, pb.Vote_PREPARED)
+	equal(t, b.value("SELECT count(*) FROM seen"), 1)
+	equal(t, b.value("SELECT count(*) FROM seen WHERE query LIKE '%"+hex.EncodeToString(step.Payload)+"%'"), 0)
+}

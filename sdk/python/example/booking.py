@@ -58,6 +58,7 @@ match sys.argv[1:]:
         with verdict.Client() as client, client.transaction() as booking:
             booking.add("rooms", room)
             booking.add("purse", f'["{name}", {int(price)}]')
-        print("booked" if booking.decision else f"not booked: {booking.decision.reason}")
+            decision = booking.commit()
+        print("booked" if decision else f"not booked: {decision.reason}")
     case _:
         sys.exit(__doc__)

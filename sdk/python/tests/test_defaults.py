@@ -6,11 +6,13 @@ Usage: python test_defaults.py PATH_OF_THE_VERDICT_BINARY
 import contextlib
 import os
 import socket
+import subprocess
 import tempfile
 import unittest
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 from unittest import mock
 
@@ -23,8 +25,9 @@ import verdict
 from branches import PAY, BranchTest
 from databases import new_event
 from libraries import Library, SqlAlchemy, all_libraries, for_each
-from servers import BINARY, free_ports
+from servers import BINARY, free_ports, wait_for
 from verdict.testing import Node
+from verdict.types import new_xid
 
 REMOTE = "192.0.2.1:7401"
 # It is no loopback address, but a connection to it stays on this machine.
@@ -89,20 +92,44 @@ class Databases(BranchTest):
             order.add("seats", "7")
         self.assertEqual((raised.exception.decision.source_code, self.balances()), ("RETURNED_FALSE", (100, 100)))
 
-    def test_two_resources_need_a_branch_table_each(self) -> None:
-        def table(url: str) -> verdict.BranchTable:
-            return self.enterContext(contextlib.closing(verdict.BranchTable(url, nothing, nothing, nothing)))
-
+    def test_a_resource_ends_no_branch_of_another_one_in_its_table(self) -> None:
         folder = self.enterContext(tempfile.TemporaryDirectory())
-        self.mariadb.sql("CREATE DATABASE apart")
-        for together, apart in [
-            (self.postgres.url, self.postgres.url.replace("/bank", "/shop")),
-            (self.mariadb.url, self.mariadb.url.replace("/shop", "/apart")),
-            (f"{folder}/together.db", f"{folder}/apart.db"),
-        ]:
-            with self.assertRaisesRegex(ValueError, "seats and wallet.*own database or schema"):
-                verdict.Participants(self.client, {"seats": table(together), "wallet": table(together)}).stop()
-            verdict.Participants(self.client, {"seats": table(together), "wallet": table(apart)}).stop()
+        for url in (self.postgres.url, self.mariadb.url, f"{folder}/together.db"):
+            ended: list[verdict.Branch] = []
+            table = verdict.BranchTable(url, nothing, *[lambda _, branch, ended=ended: ended.append(branch)] * 2)
+            self.addCleanup(table.close)
+            seat = verdict.Branch(new_xid(), 1, "seats", b"7", verdict.Stamp(b"c" * 16, 1, 1, 0))
+            table.prepare(seat)
+            for end in (table.commit, table.rollback):
+                self.assertRaisesRegex(RuntimeError, "belongs to seats", end, replace(seat, resource="wallet"))
+            table.commit(seat)
+            self.assertEqual(ended, [seat])
+
+    def test_an_undo_waits_for_a_process_that_has_the_record_of_its_step(self) -> None:
+        folder, refunds = self.enterContext(tempfile.TemporaryDirectory()), []
+
+        @contextlib.contextmanager
+        def serve(file: str) -> Iterator[None]:
+            step = verdict.ExternalStep(f"{folder}/{file}", lambda _: "charged", lambda *call: refunds.append(call[2]))
+            with contextlib.closing(step), verdict.Participants(client, {"payments": step}) as participants:
+                participants.attach()
+                yield
+
+        with Node({"payments": "stream", "approval": "signal"}, binary=BINARY) as node, node.client() as client:
+            with serve("first.db"):
+                saga = client.saga()
+                saga.step("payments", 850)
+                saga.step("approval", None)
+                handle = saga.start()
+                wait_for("the card is charged", lambda: 1 in handle.status().results)
+            with serve("second.db"):
+                handle.cancel()
+                show = [BINARY, "tx", "show", str(handle.xid), "--node", node.address]
+                wait_for(
+                    "the undo fails", lambda: b"no record of it" in subprocess.run(show, capture_output=True).stdout
+                )
+            with serve("first.db"):
+                self.assertEqual((handle.wait(timeout=30).state, refunds), ("ENDED", ["charged"]))
 
     def test_a_hung_transfer_is_aborted(self) -> None:
         resources = {"bank": self.postgres.url, "shop": self.mariadb.url}

@@ -223,7 +223,7 @@ class LateRequests(unittest.TestCase):
 
     def test_a_call_after_an_undo_or_a_fence_never_runs(self):
         pivot = replace(self.branch, number=2)
-        self.assertIsNone(self.step.rollback(self.branch))
+        self.assertEqual(self.step.rollback(self.branch), verdict.Settled("DONE", "VERDICT_NO_RECORD"))
         self.assertRaises(verdict.Refusal, self.step.commit_one_phase, replace(pivot, fence=True))
         # As if the process had died between the two tombstones.
         self.database.sql("DELETE FROM verdict_branch WHERE number = 1")

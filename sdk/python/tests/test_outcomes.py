@@ -19,7 +19,6 @@ import threading
 import traceback
 import unittest
 import uuid
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from unittest import mock
@@ -185,7 +184,7 @@ class Outcomes(unittest.TestCase):
         with self.assertRaises(verdict.Existing), self.client.atomic("order 1"):
             self.fail("it runs once")
 
-    def test_only_an_abort_that_is_never_read_warns(self):
+    def test_a_block_raises_an_abort_unless_it_has_ended_the_transaction_itself(self):
         def book(payload):
             with self.client.transaction() as order:
                 order.add("seats", payload)
@@ -195,15 +194,12 @@ class Outcomes(unittest.TestCase):
             async with self.node.async_client() as client, client.transaction() as order:
                 order.add("seats", "no")
 
-        with warnings.catch_warnings(record=True) as seen:
-            warnings.simplefilter("ignore")
-            warnings.simplefilter("always", verdict.UncheckedAbortWarning)
-            book("yes")
-            self.assertFalse(book("no").decision)
-            self.assertEqual(seen, [])
-            book("no")
-            asyncio.run(book_async())
-        self.assertEqual([each.filename for each in seen], [__file__] * 2)
+        self.assertTrue(book("yes").decision)
+        self.assertRaises(verdict.Aborted, book, "no")
+        self.assertRaises(verdict.Aborted, asyncio.run, book_async())
+        with self.client.transaction() as order:
+            order.add("seats", "no")
+            self.assertFalse(order.commit())
 
     def test_no_text_of_an_error_prevents_the_rollback(self):
         class Unprintable(Exception):

@@ -377,11 +377,6 @@ class Stacks(BranchTest):
                     order.enlist_database(server.resource, db)
                     db.get(Account, 1).balance -= 5000
                 self.assertIn(code, aborted.exception.decision.source_code)
-                with self.assertWarns(verdict.UncheckedAbortWarning):
-                    with self.client.transaction() as order:
-                        order.enlist_database(server.resource, db)
-                        db.get(Account, 1).balance -= 5000
-                    del order
                 for end in (db.rollback, db.close):
                     with self.assertRaisesRegex(verdict.Aborted, "ended the tr"), self.client.atomic() as order:
                         order.enlist_database(server.resource, db)

@@ -260,7 +260,7 @@ void test("steps in PostgreSQL use prepared statements, and go on when the sessi
     const table = await BranchTable.open<pg.PoolClient>(pool, { run, undo: async () => undefined });
     await table.prepare(call(10 + index, "0"));
     const used = await pool.query("SELECT name FROM pg_prepared_statements WHERE generic_plans + custom_plans > 0");
-    assert.equal(used.rowCount, 3);
+    assert.equal(used.rowCount, 2);
     if (!discardsInStep) await pool.query("DISCARD ALL");
     assert.equal((await table.prepare(call(20 + index, String(index)))).vote, "PREPARED");
   }

@@ -76,7 +76,7 @@ impl Application {
             booking.drive_locally(booking.next_number() - 1, Arc::new(EndlessPrepare))?;
         }
         println!("{}", booking.xid());
-        booking.commit().await?;
+        _ = booking.commit().await?;
         Ok(())
     }
 }

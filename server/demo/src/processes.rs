@@ -158,7 +158,10 @@ impl Processes {
         let all_resources: Vec<ResourceConfig> = demo_resources.chain(more_resources.iter().cloned()).collect();
         processes.addresses = all_resources.iter().map(ResourceConfig::setting).collect();
         for (number, config) in (1..).zip(node_config::write(dir, &processes.nodes, &processes.http, &all_resources)?) {
-            let arguments = ["serve", "--config", &config.display().to_string(), "--exit-with-parent"];
+            let config = config.display().to_string();
+            let mut arguments = vec!["serve", "--config", &config, "--exit-with-parent"];
+            // A single node for development would wait after its folder was moved, and nobody could pass it this flag.
+            arguments.extend((processes.nodes.len() == 1).then_some("--trust-folder"));
             processes.add(dir, Role::Node(number), format!("node-{number}"), own_process(&program, &arguments));
         }
         for (kind, address) in resources.into_iter().skip(processes.servers.len()) {

@@ -102,9 +102,8 @@ impl Inbox {
         if order == Order::Arrival {
             lock_key(database, &self.consumer, key).await?;
         }
-        let mark = self.id_mark(database).await?;
-        if !self.mark(database, message, mark).await? {
-            if mark == Mark::Id && self.is_blocked(database, message).await? {
+        if !self.mark(database, message, Mark::Id).await? {
+            if self.is_blocked(database, message).await? {
                 return self.fail_blocked(database, message).await;
             }
             return Ok(self.count_repeat());
@@ -113,15 +112,13 @@ impl Inbox {
             self.park(database, message, Order::Any, "the message has no version").await?
         } else if order == Order::Arrival && self.next_parked(database, key, &FIRST).await?.is_some() {
             self.park(database, message, order, BEHIND).await?
-        } else if let Err(reason) = self.run(database, message, mark, &mut handler).await? {
+        } else if let Err(reason) = self.run(database, message, Mark::Id, &mut handler).await? {
             self.park(database, message, order, &reason).await?
         } else {
             self.counters.record(true);
             Applied::Now
         };
-        if mark == Mark::Id {
-            self.unmark_id(database, message).await?;
-        }
+        self.unmark_id(database, message).await?;
         Ok(applied)
     }
 

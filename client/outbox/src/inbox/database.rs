@@ -70,10 +70,4 @@ pub trait Database {
     /// although its change is rolled back. So this fails then.
     #[doc(hidden)]
     fn require_transaction(&mut self) -> impl Future<Output = Result<(), Self::Error>>;
-
-    /// Whether the role may read and update `verdict_inbox` and `verdict_inbox_parked`. The transaction can go on.
-    #[doc(hidden)]
-    fn may_mark(&mut self) -> impl Future<Output = Result<bool, Self::Error>> {
-        std::future::ready(Ok(true))
-    }
 }

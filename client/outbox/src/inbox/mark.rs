@@ -1,7 +1,7 @@
 //! Marks a message while its handler runs. The call overwrites the mark or is rolled back, so the mark becomes durable only
 //! if the handler commits by itself. It then blocks the message. All SDKs use these values.
 
-use tracing::{error, warn};
+use tracing::error;
 
 use super::{Applied, Inbox, apply::lock_key, database::Database};
 use crate::{Message, event::micros};
@@ -19,25 +19,11 @@ pub(super) const BLOCKED: &str = "blocked: its handler ended the transaction";
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mark {
     Id,
-    /// The role may only insert into `verdict_inbox`, so the message is remembered as applied at once.
-    FinishedId,
     Key,
     Parked,
 }
 
 impl Inbox {
-    /// Chooses between the marks in `verdict_inbox`.
-    pub(super) async fn id_mark<D: Database>(&self, database: &mut D) -> Result<Mark, D::Error> {
-        if self.may_mark.get().is_none() {
-            let may_mark = database.may_mark().await?;
-            if self.may_mark.set(may_mark).is_ok() && !may_mark {
-                let grant = "grant SELECT and UPDATE on verdict_inbox and verdict_inbox_parked";
-                warn!(consumer = self.consumer, "can't block a message whose handler ends the transaction: {grant}");
-            }
-        }
-        Ok(if self.may_mark.get() == Some(&true) { Mark::Id } else { Mark::FinishedId })
-    }
-
     /// For a mark in `verdict_inbox`, returns `false` if the message was remembered before.
     pub(super) async fn mark<D: Database>(
         &self,
@@ -53,12 +39,10 @@ impl Inbox {
                 let values = vec![self.consumer(), id, micros(message.written_at).into(), RUNNING.into()];
                 return database.insert(insert, values).await;
             }
-            Mark::FinishedId => return self.remember(database, message, true).await,
             Mark::Key => (
                 "UPDATE verdict_inbox_key SET version = version - ? WHERE consumer = ? AND event_key = ? AND version >= ?",
                 vec![VERSION_OFFSET.into(), self.consumer(), key, LOWEST_VERSION.into()],
             ),
-            Mark::Parked if self.id_mark(database).await? == Mark::FinishedId => return Ok(false),
             Mark::Parked => (
                 "UPDATE verdict_inbox_parked SET reason = ?, released = 0 WHERE consumer = ? AND id = ?",
                 vec![BLOCKED.into(), self.consumer(), id],

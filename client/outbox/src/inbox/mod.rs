@@ -7,10 +7,7 @@ mod database;
 mod mark;
 pub mod operator;
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 pub use self::{
     apply::{Applied, NotApplied, Order},
@@ -49,7 +46,6 @@ pub struct Inbox {
     consumer: String,
     window: Duration,
     counters: Arc<counts::Counters>,
-    may_mark: Arc<OnceLock<bool>>,
 }
 
 /// How far an effect outside the database has got.
@@ -65,7 +61,7 @@ pub enum Effect {
 impl Inbox {
     /// The inbox of a consumer. `Outbox::init` and `verdict outbox init` create its tables.
     pub fn new(consumer: impl Into<String>, window: Window) -> Self {
-        Self { consumer: consumer.into(), window: window.total(), counters: Arc::default(), may_mark: Arc::default() }
+        Self { consumer: consumer.into(), window: window.total(), counters: Arc::default() }
     }
 
     /// Records that the transaction applies a message. Returns `false` if one has done so before: then skip the message.

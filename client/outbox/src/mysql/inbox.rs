@@ -4,7 +4,7 @@ use mysql_async::{Error, Params, Row, Value as MysqlValue, prelude::Queryable};
 
 use crate::{
     inbox::{Database, Value},
-    statements::mysql::{self as shared, ACCESS_DENIED, DUPLICATE_ENTRY},
+    statements::mysql::{self as shared, DUPLICATE_ENTRY},
 };
 
 impl<C: Queryable> Database for &mut C {
@@ -41,13 +41,6 @@ impl<C: Queryable> Database for &mut C {
             Database::execute(self, shared::REFUSE_AUTOCOMMIT, Vec::new()).await?;
         }
         Ok(())
-    }
-
-    async fn may_mark(&mut self) -> Result<bool, Error> {
-        match self.query_drop(shared::TRY_MARK).await {
-            Err(Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => Ok(false),
-            result => result.map(|()| true),
-        }
     }
 }
 

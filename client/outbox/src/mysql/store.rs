@@ -269,7 +269,7 @@ fn stored_event(mut row: Row) -> Result<StoredEvent, Error> {
             key: str::from_utf8(&key).map_err(|_| "the key is no UTF-8")?.to_owned(),
             version: take(&mut row, "version")?,
             payload: take::<Vec<u8>>(&mut row, "payload")?.into(),
-            headers: Event::read_headers(&take::<String>(&mut row, "headers")?),
+            headers: Event::read_headers(&take::<String>(&mut row, "headers")?)?,
             xid: take::<Option<Vec<u8>>>(&mut row, "xid")?.and_then(|xid| Xid::from_slice(&xid).ok()),
         };
         Ok(StoredEvent { seq, written_at: from_micros(take(&mut row, "at")?), event })

@@ -39,10 +39,6 @@ impl<C: GenericClient> Database for &C {
         }
         Ok(())
     }
-
-    async fn may_mark(&mut self) -> Result<bool, Error> {
-        GenericClient::query_one(*self, shared::MAY_MARK, &[]).await?.try_get(0)
-    }
 }
 
 fn parameters(values: &[Value]) -> Vec<&(dyn ToSql + Sync)> {

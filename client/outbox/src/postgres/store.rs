@@ -276,7 +276,7 @@ fn read_event(row: &Row) -> Result<Event, Error> {
         key: exact(row, "key")?.to_owned(),
         version: row.get("version"),
         payload: row.get::<_, Vec<u8>>("payload").into(),
-        headers: Event::read_headers(exact(row, "headers")?),
+        headers: Event::read_headers(exact(row, "headers")?)?,
         xid: xid.and_then(|xid| Xid::from_slice(xid).ok()),
     })
 }

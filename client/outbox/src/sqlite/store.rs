@@ -228,7 +228,7 @@ fn read_event(row: &Row<'_>) -> Result<StoredEvent, Error> {
         version: row.get("version")?,
         // Programs in other languages may write it as text.
         payload: Bytes::copy_from_slice(row.get_ref("payload")?.as_bytes().map_err(|_| "the payload is a number")?),
-        headers: Event::read_headers(&row.get::<_, String>("headers")?),
+        headers: Event::read_headers(&row.get::<_, String>("headers")?)?,
         xid: xid.and_then(|xid| Xid::from_slice(&xid).ok()),
     };
     Ok(StoredEvent { seq: row.get("seq")?, written_at: from_micros(row.get("at")?), event })

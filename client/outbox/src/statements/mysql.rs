@@ -22,10 +22,6 @@ pub const DUPLICATE_ENTRY: u16 = 1062;
 
 pub const LOCK_EXISTING_KEY: &str = "ON DUPLICATE KEY UPDATE version = version";
 
-/// Fails with one of [`ACCESS_DENIED`] unless the user may mark messages.
-pub const TRY_MARK: &str = "UPDATE verdict_inbox a, verdict_inbox_parked b SET a.finished = b.released, b.released = a.finished \
-    WHERE FALSE";
-
 /// Fails outside of a transaction, where the savepoint is gone at once. In one it changes nothing.
 pub const PROBE_TRANSACTION: &str = "SAVEPOINT verdict_probe; RELEASE SAVEPOINT verdict_probe";
 /// The drivers have no error for a text of ours, so the server raises it.

@@ -27,9 +27,6 @@ pub fn insert_event(event: &Event, may_read_lanes: bool, known_lanes: u16) -> (S
 pub const LOCK_EXISTING_KEY: &str =
     "ON CONFLICT (consumer, event_key) DO UPDATE SET version = verdict_inbox_key.version";
 
-pub const MAY_MARK: &str = "SELECT bool_and(has_table_privilege(name, 'SELECT') AND has_table_privilege(name, 'UPDATE')) \
-    FROM unnest(ARRAY['verdict_inbox', 'verdict_inbox_parked']) name";
-
 /// Writes `$1`, `$2` … for each `?`.
 pub fn numbered(sql: &str) -> String {
     let mut parts = sql.split('?');

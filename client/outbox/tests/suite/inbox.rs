@@ -266,36 +266,34 @@ async fn mariadb_blocks_a_message_whose_handler_ends_the_transaction() {
 }
 
 /// `$connection` has no open transaction.
-macro_rules! check_repeat {
+macro_rules! check_refusal {
     ($connection:expr) => {{
         let (inbox, message) = (Inbox::new("wallet", WINDOW), version(1));
-        for expected in [Applied::Now, Applied::Before] {
-            run(&mut $connection, &["BEGIN"]).await.unwrap();
-            assert_eq!(inbox.apply($connection, &message, Order::Any, accept).await.unwrap(), expected);
-            run(&mut $connection, &["COMMIT"]).await.unwrap();
-        }
+        run(&mut $connection, &["BEGIN"]).await.unwrap();
+        let error = format!("{:?}", inbox.apply($connection, &message, Order::Any, accept).await.unwrap_err());
+        assert!(error.contains("denied") && error.contains("verdict_inbox"), "{error}");
     }};
 }
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn postgresql_applies_with_a_role_that_may_only_insert() {
+async fn postgresql_refuses_a_role_that_may_only_insert() {
     let shop = crate::common::postgres::PostgresEntities::start(1).await;
     let client = shop.server.superuser(crate::common::postgres::DATABASE).await;
     client.batch_execute("CREATE ROLE narrow; GRANT INSERT ON verdict_inbox TO narrow; SET ROLE narrow").await.unwrap();
-    check_repeat!(&client);
+    check_refusal!(&client);
 }
 
 #[cfg(feature = "mysql")]
 #[tokio::test]
 #[ignore = "needs MariaDB"]
-async fn mariadb_applies_with_a_user_that_may_only_insert() {
+async fn mariadb_refuses_a_user_that_may_only_insert() {
     let shop = crate::common::mariadb::MariadbEntities::start(1).await;
     let grant = ["CREATE USER narrow@'127.0.0.1'", "GRANT INSERT ON verdict_inbox TO narrow@'127.0.0.1'"];
     run(&mut &mut shop.server.root("bank").await, &grant).await.unwrap();
     let mut connection = mysql_async::Conn::from_url(shop.server.url("narrow", "bank")).await.unwrap();
-    check_repeat!(&mut connection);
+    check_refusal!(&mut connection);
 }
 
 #[cfg(feature = "sqlite")]
@@ -415,7 +413,7 @@ macro_rules! check_autocommit {
             let select = format!("SELECT 1 FROM {table}");
             assert_eq!(Database::query(&mut $connection, &select, Vec::new()).await.unwrap().len(), 0, "{table}");
         }
-        check_repeat!($connection);
+        check_refusal!($connection);
     }};
 }
 

@@ -70,6 +70,8 @@ async fn unusual_rows_in_sqlite() {
         "key = x'6b'",
         "topic = CAST(x'ff' AS TEXT)",
         "xid = 7",
+        "headers = 'tenant=7'",
+        "headers = '[]'",
     ] {
         let events = three_events();
         events.iter().for_each(|event| crate::common::sqlite::commit_event(&shop.outbox, &database, event));

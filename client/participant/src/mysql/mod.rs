@@ -51,7 +51,7 @@ pub use mysql_async;
 
 use mysql_async::{Error, Pool};
 use thiserror::Error;
-use verdict_client::{CallError, Transaction, Verdict};
+use verdict_client::{AgentPlace, CallError, Transaction, Verdict};
 pub use verdict_connect::{
     ConnectError, Secret,
     mysql::{Connector, Pool as ConnectorPool},
@@ -147,7 +147,29 @@ impl Mysql {
     /// # Errors
     /// [`MysqlError`]
     pub async fn open_with(verdict: &Verdict, resource: ResourceName, pool: ConnectorPool) -> Result<Self, MysqlError> {
-        let shared = Resource::open(verdict, resource.clone(), Database::with_pool(resource.clone(), pool)).await;
+        Self::open_for(AgentPlace::Nodes, verdict, resource, pool).await
+    }
+
+    /// As [`Self::open`], for a resource that the cluster knows as a participant. That must serve [`Self::agent`].
+    ///
+    /// # Errors
+    /// [`MysqlError`]
+    pub async fn open_with_own_agent(
+        verdict: &Verdict,
+        resource: ResourceName,
+        pool: impl Into<ConnectorPool>,
+    ) -> Result<Self, MysqlError> {
+        Self::open_for(AgentPlace::Participant, verdict, resource, pool.into()).await
+    }
+
+    async fn open_for(
+        agent: AgentPlace,
+        verdict: &Verdict,
+        resource: ResourceName,
+        pool: ConnectorPool,
+    ) -> Result<Self, MysqlError> {
+        let shared =
+            Resource::open(verdict, resource.clone(), Database::with_pool(resource.clone(), pool), agent).await;
         Ok(Self { shared: shared.map_err(|problem| MysqlError::new(resource, problem))? })
     }
 

@@ -11,7 +11,9 @@ use deadpool::managed::Manager as _;
 use deadpool_postgres::{ClientWrapper, Pool, PoolError};
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use tokio::sync::MappedMutexGuard;
-use tokio_postgres::{Client, Error, SimpleQueryMessage, SimpleQueryRow, ToStatement, error::DbError, types::ToSql};
+use tokio_postgres::{
+    Client, Error, SimpleQueryMessage, SimpleQueryRow, Statement, ToStatement, error::DbError, types::ToSql,
+};
 
 use super::{PostgresError, database::query_rows, lease::Lease};
 use crate::driver::{
@@ -26,6 +28,30 @@ pub struct XaSession(pub(super) Arc<SessionBranch<Deadpool>>);
 
 /// A session's connection, in its transaction. Commit and rollback are refused until it is dropped.
 pub struct XaConnection<'a>(MappedMutexGuard<'a, Lease>);
+
+/// What [`XaConnection::execute`] runs. `SET TRANSACTION` fails after the guard against `COMMIT`, so it must be recognized.
+pub trait StatementText: ToStatement {
+    /// `None` for a prepared statement.
+    fn text(&self) -> Option<&str>;
+}
+
+impl StatementText for str {
+    fn text(&self) -> Option<&str> {
+        Some(self)
+    }
+}
+
+impl StatementText for String {
+    fn text(&self) -> Option<&str> {
+        Some(self)
+    }
+}
+
+impl StatementText for Statement {
+    fn text(&self) -> Option<&str> {
+        None
+    }
+}
 
 impl XaSession {
     /// Locks the connection for one user at a time. Leave its transaction open: commit ends it.
@@ -46,8 +72,13 @@ impl XaConnection<'_> {
     /// Those of the driver.
     pub async fn execute<T>(&self, statement: &T, params: &[&(dyn ToSql + Sync)]) -> Result<u64, Error>
     where
-        T: ?Sized + ToStatement,
+        T: ?Sized + StatementText,
     {
+        if let Some(text) = statement.text()
+            && self.take_setup(text) == text.len()
+        {
+            return self.0.execute(statement, params).await;
+        }
         self.declare_guard();
         let mut rows = pin!(self.0.query_raw(statement, params.iter().copied()).await?);
         let mut returned = 0;
@@ -82,6 +113,20 @@ impl XaConnection<'_> {
             }
         }
         Ok(())
+    }
+
+    /// As [`Client::simple_query`].
+    ///
+    /// # Errors
+    /// Those of the driver.
+    pub async fn simple_query(&self, query: &str) -> Result<Vec<SimpleQueryMessage>, Error> {
+        let (setup, work) = query.split_at(self.take_setup(query));
+        let mut messages = if setup.is_empty() { Vec::new() } else { self.0.simple_query(setup).await? };
+        if setup.is_empty() || !work.is_empty() {
+            self.declare_guard();
+            messages.extend(self.0.simple_query(work).await?);
+        }
+        Ok(messages)
     }
 
     /// Returns how many bytes of the text run before the guard.

@@ -51,13 +51,13 @@ pub use {deadpool_postgres, tokio_postgres};
 
 use deadpool_postgres::{Pool, PoolError};
 use thiserror::Error;
-use verdict_client::{CallError, Transaction, Verdict};
+use verdict_client::{AgentPlace, CallError, Transaction, Verdict};
 pub use verdict_connect::{ConnectError, Secret, postgres::Connector};
 use verdict_types::ResourceName;
 
 use self::adapter::Deadpool;
 pub use self::{
-    adapter::{XaConnection, XaSession},
+    adapter::{StatementText, XaConnection, XaSession},
     database::Database,
     pools::{DsnError, hosts, pool, pool_with},
 };
@@ -115,7 +115,28 @@ impl Postgres {
     /// # Errors
     /// [`PostgresError`], which names the remedy.
     pub async fn open(verdict: &Verdict, resource: ResourceName, pool: Pool) -> Result<Self, PostgresError> {
-        let shared = Resource::open(verdict, resource.clone(), Deadpool(pool)).await;
+        Self::open_for(AgentPlace::Nodes, verdict, resource, pool).await
+    }
+
+    /// As [`Self::open`], for a resource that the cluster knows as a participant. That must serve [`Self::agent`].
+    ///
+    /// # Errors
+    /// [`PostgresError`]
+    pub async fn open_with_own_agent(
+        verdict: &Verdict,
+        resource: ResourceName,
+        pool: Pool,
+    ) -> Result<Self, PostgresError> {
+        Self::open_for(AgentPlace::Participant, verdict, resource, pool).await
+    }
+
+    async fn open_for(
+        agent: AgentPlace,
+        verdict: &Verdict,
+        resource: ResourceName,
+        pool: Pool,
+    ) -> Result<Self, PostgresError> {
+        let shared = Resource::open(verdict, resource.clone(), Deadpool(pool), agent).await;
         Ok(Self { shared: shared.map_err(|problem| PostgresError::new(resource, problem))? })
     }
 
@@ -125,14 +146,6 @@ impl Postgres {
     pub fn without_commit_guard(mut self) -> Self {
         self.shared.guards_commit = false;
         self
-    }
-
-    /// Makes a `COMMIT` among the application's statements fail and roll back. That is the default.
-    #[must_use]
-    pub fn guard_commit(self) -> Self {
-        let mut shared = self.shared;
-        shared.guards_commit = true;
-        Self { shared }
     }
 
     /// Begins a branch: a session with its own transaction, in which the application works.

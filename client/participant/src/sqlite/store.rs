@@ -155,14 +155,15 @@ fn read_branch(row: &SqlRow<'_>) -> rusqlite::Result<Row> {
     let state = row.get(0)?;
     let record = record_of_state(state).ok_or(rusqlite::Error::IntegralValueOutOfRange(0, state))?;
     let result = row.get::<_, Option<_>>(5)?.unwrap_or_default();
-    Ok(Row { record, payload: row.get::<_, Vec<u8>>(1)?.into(), reason, result, is_step: false })
+    let owner = Row::read_owner(record, row.get::<_, Option<String>>(3)?.as_deref());
+    Ok(Row { record, payload: row.get::<_, Vec<u8>>(1)?.into(), reason, result, is_step: false, owner })
 }
 
 /// Writes the row of a branch.
 pub(super) fn save(
     database: &Connection,
     branch: BranchId,
-    Row { record, payload, reason, result, .. }: &Row,
+    row @ Row { record, payload, reason, result, .. }: &Row,
     horizon: LogTime,
 ) -> rusqlite::Result<()> {
     let mut statement =
@@ -173,7 +174,7 @@ pub(super) fn save(
         state_code(*record),
         &**payload,
         reason.as_ref().map(|reason| &reason.text),
-        reason.as_ref().map(|reason| &reason.source_code),
+        row.stored_code(),
         reason.as_ref().map(|reason| reason.retryable),
         signed(rules::keep_until(branch.xid, horizon).as_millis()),
         result,

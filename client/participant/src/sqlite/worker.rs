@@ -245,6 +245,7 @@ fn run_call<C: Call>(
     let branch = call.branch();
     let known = store::load(transaction, branch).map_err(unavailable)?;
     let known = known.map_err(|store::Blocked| NotAnswered::unavailable(BRANCH_BLOCKED))?;
+    call.require_owner(known.as_ref())?;
     let (savepoint, row, answer) = match call.plan(known, fence.expired(branch.xid)) {
         Plan::Answer(answer) => return Ok(answer),
         Plan::Finish { run, row, answer } => {
@@ -277,7 +278,7 @@ fn run_call<C: Call>(
             (savepoint, row, answer)
         }
     };
-    store::save(&savepoint, branch, &row, fence.horizon).map_err(unavailable)?;
+    store::save(&savepoint, branch, &row.owned_by(call.resource()), fence.horizon).map_err(unavailable)?;
     savepoint.commit().map_err(unavailable)?;
     Ok(answer)
 }

@@ -138,6 +138,7 @@ pub(crate) async fn run_call<C: Call>(
     if fence.admit(call.stamp(), C::PURPOSE)? {
         return Ok((TxnResult::SaveStamp, fence));
     }
+    call.require_owner(known.as_ref())?;
     let (row, answer) = match call.plan(known, fence.expired(branch.xid)) {
         Plan::Answer(answer) => return Ok((TxnResult::Unchanged(answer), fence)),
         Plan::Finish { run, row, answer } => {
@@ -166,7 +167,7 @@ pub(crate) async fn run_call<C: Call>(
             (row, answer)
         }
     };
-    txn.save(branch, &row, rules::keep_until(branch.xid, fence.horizon)).await?;
+    txn.save(branch, &row.owned_by(call.resource()), rules::keep_until(branch.xid, fence.horizon)).await?;
     Ok((TxnResult::Commit(answer), fence))
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use verdict_client::{DatabaseCheck, Transaction, Verdict};
+use verdict_client::{AgentPlace, DatabaseCheck, Transaction, Verdict};
 use verdict_types::{ResourceName, Xid};
 
 use super::{ClusterError, Location};
@@ -23,6 +23,7 @@ const MAX_ANSWERS: usize = 8;
 pub(crate) struct LocationCheck {
     verdict: Verdict,
     resource: ResourceName,
+    agent: AgentPlace,
     /// The locations that may be used, each with the time to ask again if the cluster could not check it.
     answers: Mutex<VecDeque<(Location, Option<Instant>)>>,
     /// Whether the agent is in the nodes. One in a participant may be of a release that knows no names.
@@ -37,10 +38,11 @@ pub(crate) enum LocationError {
 }
 
 impl LocationCheck {
-    pub(crate) fn new(verdict: &Verdict, resource: &ResourceName) -> Self {
+    pub(crate) fn new(verdict: &Verdict, resource: &ResourceName, agent: AgentPlace) -> Self {
         Self {
             verdict: verdict.clone(),
             resource: resource.clone(),
+            agent,
             answers: Mutex::default(),
             has_agent_in_nodes: AtomicBool::new(false),
         }
@@ -62,7 +64,11 @@ impl LocationCheck {
             return Ok(());
         }
         let was_allowed = self.answers.lock().iter().any(|(known, _)| known == location);
-        let ask_again = match self.verdict.check_database(&self.resource, &location.database, &location.server).await {
+        let ask_again = match self
+            .verdict
+            .check_database(&self.resource, &location.database, &location.server, self.agent)
+            .await
+        {
             Ok(DatabaseCheck::Same) => {
                 self.has_agent_in_nodes.store(true, Relaxed);
                 None

@@ -68,6 +68,16 @@ async fn conflicting_calls_to_two_processes_agree() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
+async fn a_resource_ends_no_branch_of_another_one_in_its_table() {
+    in_each_database(async |service| {
+        crate::common::tables::assert_only_the_owner_ends_a_branch(&*service.table).await;
+        assert_eq!(service.seats().await, Effects { reserved: 0, confirmed: 1 });
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
 async fn concurrent_branches_on_one_row_lose_nothing() {
     at_each_isolation(async |service| {
         let prepared = prepare_concurrently(&*service.table, 0..40).await;

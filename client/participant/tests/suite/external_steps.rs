@@ -91,7 +91,7 @@ async fn assert_no_money_is_lost(table: impl ResourceManager) {
         assert_eq!(charges.prepare(step(1, "50")).await.unwrap().output.result, b"52");
     }
     for _ in 0..2 {
-        charges.rollback(undo(1, "50")).await.unwrap();
+        assert_eq!(charges.rollback(undo(1, "50")).await.unwrap().reason, None);
     }
     assert_eq!(charges.prepare(step(1, "50")).await.unwrap().vote, Vote::Refused);
     assert_eq!(provider.close(), (0, 2, 1), "a recorded answer needs no further call");
@@ -109,7 +109,9 @@ async fn assert_no_money_is_lost(table: impl ResourceManager) {
         assert_eq!(provider.close(), (0, 2, 3));
     }
 
-    charges.rollback(undo(4, "50")).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(charges.rollback(undo(4, "50")).await.unwrap().reason.unwrap().text, "VERDICT_NO_RECORD");
+    }
     assert_eq!(charges.prepare(step(4, "50")).await.unwrap().vote, Vote::Refused);
     assert!(
         !is_committed(last(5, "50", true, false, false)).await

@@ -32,7 +32,7 @@ async fn a_branch_commits_or_rolls_back_with_its_transaction() {
         let sessions = [bank.enlist(&mut transaction).await.unwrap(), bank.enlist(&mut transaction).await.unwrap()];
         pay(&sessions[0], 1).await;
         pay(&sessions[1], 2).await;
-        transaction.commit().await.unwrap();
+        _ = transaction.commit().await.unwrap();
         let votes = [(1, v1::Vote::Prepared), (2, v1::Vote::Prepared)];
         assert!(node.calls().contains(&Call::Commit(votes.to_vec())), "{:?}", node.calls());
         assert_eq!(reported_settlements(&node).await, [(1, v1::Settlement::Done), (2, v1::Settlement::Done)]);
@@ -47,7 +47,7 @@ async fn a_transaction_continues_without_a_branch_that_could_not_begin() {
     let node = node(COMMITTED);
     let (mut server, verdict, bank) = start_bank(&node).await;
     let (mut transaction, session) = paid(&verdict, &bank).await;
-    transaction.rollback("to have an idle connection").await.unwrap();
+    _ = transaction.rollback("to have an idle connection").await.unwrap();
     drop(session);
     server.kill();
     assert!(matches!(bank.enlist(&mut transaction).await, Err(MysqlError::Connect { .. })));
@@ -56,7 +56,7 @@ async fn a_transaction_continues_without_a_branch_that_could_not_begin() {
     server.restart().await;
     let session = bank.enlist(&mut other).await.unwrap();
     pay(&session, 1).await;
-    other.commit().await.unwrap();
+    _ = other.commit().await.unwrap();
     assert!(node.calls().contains(&Call::Commit(vec![(1, v1::Vote::Prepared)])), "{:?}", node.calls());
     assert_eq!(server.balances().await, [95, 100]);
 }
@@ -67,14 +67,14 @@ async fn an_abandoned_transaction_leaves_nothing() {
     let node = node(COMMITTED);
     let (server, verdict, bank) = start_bank(&node).await;
     let (transaction, session) = paid(&verdict, &bank).await;
-    transaction.rollback("changed its mind").await.unwrap();
+    _ = transaction.rollback("changed its mind").await.unwrap();
     drop((transaction, session));
     // Dropped without commit or rollback.
     drop(paid(&verdict, &bank).await);
     // Their connections return to the pool, which has four.
     for _ in 0..6 {
         let (transaction, _session) = paid(&verdict, &bank).await;
-        transaction.rollback("changed its mind").await.unwrap();
+        _ = transaction.rollback("changed its mind").await.unwrap();
     }
     assert_eq!((server.prepared().await, server.balances().await), (0, [100, 100]));
 }
@@ -122,7 +122,7 @@ async fn a_read_only_branch_can_not_write_and_votes_read_only() {
     assert_eq!(balance, Some(100));
     let written = session.connection().await.unwrap().query_drop("UPDATE accounts SET balance = 0").await;
     assert!(written.unwrap_err().to_string().contains("READ ONLY"));
-    transaction.commit().await.unwrap();
+    _ = transaction.commit().await.unwrap();
     assert!(node.calls().contains(&Call::Commit(vec![(1, v1::Vote::ReadOnly)])));
     assert_eq!((server.prepared().await, server.balances().await), (0, [100, 100]));
 }
@@ -163,7 +163,7 @@ async fn a_prepared_branch_is_settled_after_its_session_was_killed() {
             root.query_drop(format!("KILL {other}")).await.unwrap();
         }
         gate.open();
-        committing.await.unwrap().unwrap();
+        _ = committing.await.unwrap().unwrap();
         assert_eq!(reported_settlements(&gate.node).await, [(1, v1::Settlement::Done)]);
         assert_eq!((server.prepared().await, server.balances().await), (0, balances));
     }
@@ -216,14 +216,14 @@ async fn rejected_work_votes_refused_with_the_servers_message() {
     let (first_lost, second_lost) = tokio::join!(cross(a.clone(), 2), cross(b.clone(), 1));
     assert!(first_lost != second_lost, "exactly one meets the deadlock");
     let loser = usize::from(second_lost);
-    transactions[loser].commit().await.unwrap();
+    _ = transactions[loser].commit().await.unwrap();
     let (code, text, again) = refused(&node);
     assert_eq!(
         (code.as_str(), again),
         (if crate::newest_servers::is_mysql() { "1614 (XA102)" } else { "1399 (XAE07)" }, true)
     );
     assert!(text.contains("deadlock"), "{text}");
-    transactions[1 - loser].commit().await.unwrap();
+    _ = transactions[1 - loser].commit().await.unwrap();
     assert_eq!((server.prepared().await, server.balances().await), (0, [100, 100]));
 }
 
@@ -257,7 +257,7 @@ async fn a_failed_statement_does_not_affect_the_rest_of_the_branch() {
     assert!(twice.unwrap_err().to_string().contains("1062"));
     let ddl = session.connection().await.unwrap().query_drop("CREATE TABLE t (i INT)").await;
     assert!(ddl.unwrap_err().to_string().contains("1399"));
-    transaction.commit().await.unwrap();
+    _ = transaction.commit().await.unwrap();
     assert_eq!((server.prepared().await, server.balances().await), (0, [95, 100]));
 }
 
@@ -352,7 +352,7 @@ async fn a_branch_that_may_not_write_its_evidence_votes_refused() {
     drop((transaction, session));
     // The branch has released its locks.
     let (transaction, _session) = paid(&verdict, &bank).await;
-    transaction.rollback("it could").await.unwrap();
+    _ = transaction.rollback("it could").await.unwrap();
 }
 
 #[tokio::test]

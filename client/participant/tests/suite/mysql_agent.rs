@@ -35,7 +35,7 @@ async fn prepared_branches_survive_a_server_crash_and_are_settled() {
         server.restart().await;
         assert_eq!(server.prepared().await, 1);
         gate.open();
-        committing.await.unwrap().unwrap();
+        _ = committing.await.unwrap().unwrap();
         server.wait_for_prepared(0).await;
         assert_eq!(server.balances().await, balances);
         drop(session);
@@ -127,7 +127,7 @@ async fn an_unknown_branch_is_done_on_rollback_and_settled_by_evidence_on_commit
 
     let (transaction, session) = paid(&verdict, &bank).await;
     let branch = BranchId { xid: transaction.xid(), number: 1 };
-    transaction.commit().await.unwrap();
+    _ = transaction.commit().await.unwrap();
     let committed = agent.commit(settle(branch, "7")).await.unwrap();
     assert_eq!(committed.settlement, Settlement::Done, "its row exists");
     let opposite = agent.rollback(settle(branch, "7")).await.unwrap();
@@ -259,7 +259,7 @@ async fn old_evidence_is_deleted_without_waiting_for_prepared_branches() {
     let node = node(COMMITTED);
     let (server, verdict, bank) = start_bank(&node).await;
     let (transaction, session) = paid(&verdict, &bank).await;
-    transaction.commit().await.unwrap();
+    _ = transaction.commit().await.unwrap();
     drop(session);
     let mut root = server.root("bank").await;
     let row = |cluster: u8, birth: LogTime, bqual: &str, hours: u32| {
@@ -384,7 +384,7 @@ async fn an_empty_database_stays_empty_until_it_is_migrated() {
             root.query_drop("SELECT 1 FROM verdict_branches").await.unwrap();
         }
         gate.open();
-        paid(&verdict, &bank).await.0.commit().await.unwrap();
+        _ = paid(&verdict, &bank).await.0.commit().await.unwrap();
         assert_eq!(server.balances().await, [95, 100]);
         agent.recover(10).await.unwrap();
         assert!(agent.allows_presumed_abort());

@@ -32,7 +32,7 @@ async fn run(verdict: &Verdict, bank: &Mysql, sql: &str) {
     let mut transaction = verdict.transaction();
     let session = bank.enlist(&mut transaction).await.unwrap();
     drop(session.connection().await.unwrap().query_iter(sql).await.unwrap());
-    transaction.commit().await.unwrap();
+    _ = transaction.commit().await.unwrap();
 }
 
 #[tokio::test]

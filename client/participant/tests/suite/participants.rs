@@ -258,3 +258,22 @@ async fn invalid_requests_and_panics_have_different_errors() {
     assert!(handlers.rollback(Request::new(settle.to_wire())).await.is_ok());
     participants.stop().await;
 }
+
+#[tokio::test]
+async fn without_tls_only_callers_on_this_machine_are_answered() {
+    for (caller, insecure, is_answered) in [
+        ("127.0.0.1:9", false, true),
+        ("[::ffff:127.0.0.1]:9", false, true),
+        ("192.0.2.1:9", false, false),
+        ("192.0.2.1:9", true, true),
+    ] {
+        let verdict = Verdict::new(verdict_client::Options { insecure, ..options(&[dead()]) }).unwrap();
+        let manager = Arc::new(Memory::new(Seats::default()).open());
+        let participants = Participants::start([(seats(), manager as _)], verdict, ParticipantOptions::default());
+        let mut request = Request::new(prepare(1).to_wire());
+        let remote_addr = Some(caller.parse().unwrap());
+        request.extensions_mut().insert(tonic::transport::server::TcpConnectInfo { local_addr: None, remote_addr });
+        let refusal = participants.handlers().prepare(request).await.err().map(|status| status.code());
+        assert_eq!(refusal, (!is_answered).then_some(Code::PermissionDenied), "{caller}");
+    }
+}

@@ -64,7 +64,7 @@ async fn a_session_that_only_read_votes_read_only() {
     assert_eq!(bank.node.committed_branches()[0].vote(), v1::Vote::ReadOnly);
     // A row lock needs a second phase.
     let locking = bank.transaction_with("SELECT * FROM account FOR UPDATE").await;
-    locking.commit().await.unwrap();
+    _ = locking.commit().await.unwrap();
     assert_eq!(bank.node.committed_branches()[0].vote(), v1::Vote::Prepared);
     drop((reading, locking));
     bank.assert_pool_is_clean().await;

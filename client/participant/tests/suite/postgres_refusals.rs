@@ -41,6 +41,27 @@ async fn failed_transactions_vote_refused() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
+async fn each_method_for_text_sets_the_isolation_level_and_keeps_the_guard() {
+    const LEVEL: &str = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE";
+    let bank = Bank::open(PREPARES).await;
+    for method in ["execute", "simple_query"] {
+        let mut transaction = bank.verdict.transaction();
+        let session = bank.accounts.enlist(&mut transaction).await.unwrap();
+        let connection = session.connection().await.unwrap();
+        match method {
+            "execute" => drop(connection.execute(LEVEL, &[]).await.unwrap()),
+            _ => drop(connection.simple_query(LEVEL).await.unwrap()),
+        }
+        connection.simple_query("UPDATE account SET balance = 0").await.unwrap();
+        let level: String = connection.query_one("SHOW transaction_isolation", &[]).await.unwrap().get(0);
+        assert_eq!(level, "serializable");
+        connection.execute("COMMIT", &[]).await.unwrap_err();
+        assert_eq!(bank.server.balances("bank").await, ["100", "100"], "{method}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn settings_and_locks_come_before_the_guard() {
     const SETUP: &str = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; LOCK account";
     const PAY: &str = "UPDATE account SET balance = balance - 5 WHERE id = 1";

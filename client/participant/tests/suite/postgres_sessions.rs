@@ -70,7 +70,7 @@ async fn session_state_is_reset_before_the_connection_returns_to_the_pool() {
         let set = if end == "writes and commits" { set.replace("; LISTEN news", "") } else { set.to_owned() };
         session.connection().await.unwrap().batch_execute(&format!("{set}; {work}")).await.unwrap();
         if end == "rolls back" {
-            transaction.rollback("changed its mind").await.unwrap();
+            _ = transaction.rollback("changed its mind").await.unwrap();
         } else {
             assert_eq!(transaction.commit().await.unwrap().outcome, Outcome::Committed);
         }
@@ -97,7 +97,7 @@ async fn commit_and_rollback_are_refused_at_once_while_the_connection_is_in_use(
     assert!(began.elapsed() < Duration::from_secs(2), "at once: {:?}", began.elapsed());
     connection.batch_execute("UPDATE account SET balance = 2 WHERE id = 2").await.unwrap();
     drop(connection);
-    transaction.rollback("changed its mind").await.unwrap();
+    _ = transaction.rollback("changed its mind").await.unwrap();
     assert!(matches!(session.connection().await, Err(PostgresError::SessionEnded { .. })));
     assert_eq!(bank.server.balances("bank").await, ["100", "100"]);
 }

@@ -274,3 +274,10 @@ async fn finished_branches_behind_the_horizon_are_purged() {
 async fn records_are_listed_in_pages() {
     crate::common::tables::assert_records_are_listed(&SqliteService::new().table).await;
 }
+
+#[tokio::test]
+async fn a_resource_ends_no_branch_of_another_one_in_its_table() {
+    let service = SqliteService::new();
+    crate::common::tables::assert_only_the_owner_ends_a_branch(&*service.manager()).await;
+    assert_eq!(service.seats(), Effects { reserved: 0, confirmed: 1 });
+}

@@ -87,13 +87,6 @@ impl Database for InboxConnection<'_, MySqlConnection> {
         }
         Ok(())
     }
-
-    async fn may_mark(&mut self) -> Result<bool, Error> {
-        match self.0.execute(shared::TRY_MARK).await {
-            Err(error) if has_code(&error, &shared::ACCESS_DENIED) => Ok(false),
-            result => result.map(|_| true),
-        }
-    }
 }
 
 fn read_value(row: &MySqlRow, column: usize) -> Result<Value, Error> {

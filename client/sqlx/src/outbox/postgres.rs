@@ -81,10 +81,6 @@ impl Database for InboxConnection<'_, PgConnection> {
         }
         Ok(())
     }
-
-    async fn may_mark(&mut self) -> Result<bool, Error> {
-        self.0.fetch_one(shared::MAY_MARK).await?.try_get(0)
-    }
 }
 
 fn read_value(row: &PgRow, column: usize) -> Result<Value, Error> {

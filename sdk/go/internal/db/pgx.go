@@ -53,6 +53,19 @@ func (s *pgxSession) Run(ctx context.Context, statements ...string) (Rows, error
 	return runBatch(ctx, s.conn.Conn().PgConn(), statements)
 }
 
+// runBound takes one round trip. After an error, the server skips the rest.
+func runBound(ctx context.Context, conn *pgconn.PgConn, statements []Bound) error {
+	batch := &pgconn.Batch{}
+	for _, each := range statements {
+		batch.ExecParams(each.SQL, each.Values, nil, []int16{pgx.BinaryFormatCode}, nil)
+	}
+	return markLost(conn.ExecBatch(ctx, batch).Close())
+}
+
+func (s *pgxSession) RunBound(ctx context.Context, statements ...Bound) error {
+	return runBound(ctx, s.conn.Conn().PgConn(), statements)
+}
+
 func (s *pgxSession) Begin(ctx context.Context, statements ...string) (_ any, err error) {
 	// With the empty statement, the commit of this object only closes it.
 	s.tx, err = s.conn.Conn().BeginTx(ctx, pgx.TxOptions{BeginQuery: strings.Join(statements, "; "), CommitQuery: ";"})

@@ -41,10 +41,18 @@ func (r Rows) Bytes(row, column int) []byte {
 	return data
 }
 
+// Bound is a statement for PostgreSQL with the values of its parameters, which have the type bytea.
+type Bound struct {
+	SQL    string
+	Values [][]byte
+}
+
 // A Session is a connection that is taken from its pool.
 type Session interface {
 	// Run runs statements without parameters up to the first error, and returns the rows of all.
 	Run(ctx context.Context, statements ...string) (Rows, error)
+	// RunBound is like Run, for statements with parameters.
+	RunBound(ctx context.Context, statements ...Bound) error
 	// Begin runs the statements that begin a transaction, and returns the application's pgx.Tx or *sql.Tx.
 	Begin(ctx context.Context, statements ...string) (any, error)
 	// Seal ends the application's access, and returns why the transaction must not commit, if there is a reason.

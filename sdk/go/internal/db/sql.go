@@ -59,6 +59,22 @@ func (s *sqlSession) Run(ctx context.Context, statements ...string) (rows Rows, 
 	return rows, nil
 }
 
+func (s *sqlSession) RunBound(ctx context.Context, statements ...Bound) error {
+	if direct, ok := s.raw.rawConn.(interface{ Conn() *pgx.Conn }); ok {
+		return runBound(ctx, direct.Conn().PgConn(), statements)
+	}
+	for _, each := range statements {
+		var arguments []driver.NamedValue
+		for i, value := range each.Values {
+			arguments = append(arguments, driver.NamedValue{Ordinal: i + 1, Value: value})
+		}
+		if _, err := s.raw.ExecContext(ctx, each.SQL, arguments); err != nil {
+			return markLost(err)
+		}
+	}
+	return nil
+}
+
 func (s *sqlSession) appendRows(ctx context.Context, rows Rows, query string) (Rows, error) {
 	result, err := s.raw.QueryContext(ctx, query, nil)
 	if err != nil {

@@ -87,7 +87,12 @@ func (e *External) answer(ctx context.Context, r request) (*pb.Reply, error) {
 	if err != nil {
 		return nil, err
 	}
-	return e.apply(ctx, r)
+	reply, err := e.apply(ctx, r)
+	if err == nil && r.kind == rollback && known.state != done && known.state != undone && known.state != committed {
+		// With this reason, the cluster repeats the undo if it knows that the step is done.
+		return settled(pb.Settlement_DONE, because("VERDICT_NO_RECORD", false)), nil
+	}
+	return reply, err
 }
 
 // recordOnce writes first, unless that is nil or b has a record. It returns the record that b has afterwards.

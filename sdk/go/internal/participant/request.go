@@ -23,8 +23,6 @@ var (
 
 // A Participant gets one call about a branch at a time.
 type Participant interface {
-	// Place identifies its table among those of all servers.
-	Place() string
 	answer(context.Context, request) (*pb.Reply, error)
 	inDoubt(context.Context) ([]branch, error)
 	purge(context.Context) error

@@ -22,6 +22,8 @@ type record struct {
 	state           state
 	payload, result []byte
 	reason          *pb.Reason
+	// The resource that has prepared the branch. Rows of release 0.1.5 and earlier have none.
+	owner string
 }
 
 type kind string

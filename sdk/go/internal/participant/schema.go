@@ -33,7 +33,6 @@ func openStore(ctx context.Context, pool *db.Pool) (*store, error) {
 		if err == nil {
 			_, err = session.Run(ctx, pool.End("COMMIT"))
 		}
-		s.place = fmt.Sprintf("%q %q %q", at.Server, at.Database, s.schema)
 		return err
 	})
 }

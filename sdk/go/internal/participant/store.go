@@ -32,17 +32,14 @@ var (
 	errBlocked = errors.New("the branch is blocked, because its handler ended the transaction: see docs/branch-tables.md#blocked-branches")
 )
 
-// A store has the statements of a branch table. Their values are literals, so that several fit into one message.
+// A store has the statements of a branch table. Most values are literals, so that several statements fit into one message.
 type store struct {
 	*db.Pool
 	// Statements name it, because a session's default may change.
 	schema string
-	place  string
 	// The last value of xaIsUnsafe.
 	avoidsXA atomic.Bool
 }
-
-func (s *store) Place() string { return s.place }
 
 func (s *store) table(name string) string { return s.schema + ".verdict_" + name }
 
@@ -126,6 +123,9 @@ func (s *store) begin(ctx context.Context, b branch, isXA bool) (*locked, error)
 	l.cluster, l.incarnation, l.transaction, l.horizonMs = rows.Bytes(0, 0), uint64(rows.Int(0, 1)), cmp.Or(rows.Text(1, 7), l.transaction), rows.Int(2, 0)
 	l.isXAUnsafe, l.isBlocked = rows.Int(0, 2) == 1, rows.Int(1, 6) == blockedMark
 	l.record = record{state: state(rows.Int(1, 0)), payload: rows.Bytes(1, 1), result: rows.Bytes(1, 2)}
+	if l.record.state == prepared {
+		l.record.owner = rows.Text(1, 4)
+	}
 	if l.record.state == refused {
 		l.record.reason = Refuse(db.Diagnostic(rows.Text(1, 4)), rows.Text(1, 3)).Reason
 		l.record.reason.Retryable = rows.Int(1, 5) == 1
@@ -147,26 +147,48 @@ func (s *store) commit(ctx context.Context, l *locked, r record, keepUntilMs int
 			return err
 		}
 	}
-	reason := "reason = NULL, source_code = NULL, retryable = NULL"
-	if why := r.reason; why != nil {
-		reason = fmt.Sprintf("reason = %s, source_code = %s, retryable = %t", s.TextLiteral(why.Text), s.TextLiteral(why.SourceCode), why.Retryable)
+	update := s.update(l.branch, r, keepUntilMs)
+	var err error
+	switch {
+	case s.IsPostgres:
+		// In another transaction, the missing setting raises an error, which stops the statements behind it.
+		check := fmt.Sprintf("SELECT current_setting('%v') WHERE pg_current_xact_id()::text <> '%s'", errEnded, l.transaction)
+		err = l.session.RunBound(ctx, db.Bound{SQL: check}, update, db.Bound{SQL: "COMMIT"})
+	case l.isXA:
+		_, err = l.session.Run(ctx, update.SQL, "XA END "+l.transaction, "XA COMMIT "+l.transaction+" ONE PHASE")
+	default:
+		_, err = l.session.Run(ctx, "RELEASE SAVEPOINT verdict_handler", update.SQL, s.End("COMMIT"))
 	}
-	update := fmt.Sprintf("UPDATE %s SET state = %d, payload = %s, result = %s, %s, keep_until_ms = %d WHERE %s",
-		s.table("branch"), r.state, s.Literal(r.payload), s.Literal(r.result), reason, keepUntilMs, s.key(l.branch))
-	// In another transaction, the missing setting raises an error, which stops the statements behind it.
-	check := fmt.Sprintf("SELECT current_setting('%v') WHERE pg_current_xact_id()::text <> '%s'", errEnded, l.transaction)
-	statements := []string{check, update, "COMMIT"}
-	if l.isXA {
-		statements = []string{update, "XA END " + l.transaction, "XA COMMIT " + l.transaction + " ONE PHASE"}
-	} else if !s.IsPostgres {
-		statements = []string{"RELEASE SAVEPOINT verdict_handler", update, s.End("COMMIT")}
-	}
-	_, err := l.session.Run(ctx, statements...)
 	if db.HasNumber(err, db.NoSavepoint) || err != nil && strings.Contains(err.Error(), errEnded.Error()) {
 		return errEnded
 	}
 	l.isCommitted = err == nil
 	return err
+}
+
+// update binds the service's data in PostgreSQL, which logs the text of a statement that fails.
+func (s *store) update(b branch, r record, keepUntilMs int64) (update db.Bound) {
+	bytesValue := func(data []byte) string {
+		if !s.IsPostgres {
+			return s.Literal(data)
+		}
+		update.Values = append(update.Values, append([]byte{}, data...))
+		return fmt.Sprintf("$%d::bytea", len(update.Values))
+	}
+	textValue := func(text string) string {
+		return s.Either("convert_from(", "_utf8mb4 ") + bytesValue([]byte(text)) + s.Either(", 'UTF8')", "")
+	}
+	reason := "reason = NULL, source_code = NULL, retryable = NULL"
+	if why := r.reason; why != nil {
+		reason = fmt.Sprintf("reason = %s, source_code = %s, retryable = %t", textValue(why.Text), textValue(why.SourceCode), why.Retryable)
+	} else if r.state == prepared {
+		// A prepared branch has no refusal, so its owner needs no column of its own.
+		reason = fmt.Sprintf("reason = NULL, source_code = %s, retryable = NULL", textValue(r.owner))
+	}
+	payload, result := bytesValue(r.payload), bytesValue(r.result)
+	update.SQL = fmt.Sprintf("UPDATE %s SET state = %d, payload = %s, result = %s, %s, keep_until_ms = %d WHERE %s",
+		s.table("branch"), r.state, payload, result, reason, keepUntilMs, s.key(b))
+	return update
 }
 
 func (s *store) unlock(ctx context.Context, l *locked) {

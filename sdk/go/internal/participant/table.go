@@ -114,7 +114,7 @@ func (t *Table) work(ctx context.Context, tx any, r request) (work record, err e
 		return work, errNoUndo
 	}
 	w := r.work()
-	w.Tx, work.payload = tx, r.payload
+	w.Tx, work.payload, work.owner = tx, r.payload, r.resource
 	if work.result, err = t.handler.Do(ctx, w); r.step != nil && t.handler.Confirm == nil {
 		work.state = done
 	}
@@ -173,6 +173,9 @@ func (t *Table) attempt(ctx context.Context, r request, apply change) error {
 		return errNewStamp
 	case l.isBlocked:
 		return errBlocked
+	case l.record.owner != "" && l.record.owner != r.resource:
+		// Resources that share a table list each other's branches, and would end them with the wrong functions.
+		return fmt.Errorf("the branch belongs to %[1]s, which shares this table: only a process that serves %[1]s can end it", l.record.owner)
 	}
 	horizonMs, keepUntilMs := t.raiseHorizon(max(l.horizonMs, int64(r.stamp.HorizonMs))), xids.TimeMs(r.xid)
 	isExpired := keepUntilMs < horizonMs

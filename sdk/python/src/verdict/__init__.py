@@ -32,7 +32,6 @@ from .types import (
     SagaStatus,
     Status,
     Tls,
-    UncheckedAbortWarning,
     Unknown,
 )
 from .watch import AsyncWatch, Gap, Mark, Transition, Watch, WatchEvent
@@ -94,7 +93,6 @@ __all__ = [
     "Transaction",
     "TransactionContext",
     "Transition",
-    "UncheckedAbortWarning",
     "Unknown",
     "Watch",
     "WatchEvent",

@@ -252,6 +252,7 @@ class _Table:
             durable, row = yield self._store.lock(db, branch)
             horizon = self._admit(durable, branch.stamp, is_prepare=rule is _rules.on_prepare)
             born = int.from_bytes(branch.xid.bytes[:6], "big")
+            _rules.require_owner(row, branch)
             plan = rule(row, born < horizon, branch)
             if plan.run == "reserve":
                 if time.monotonic() > vote_by:

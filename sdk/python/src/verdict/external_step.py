@@ -44,6 +44,8 @@ _UNANSWERED: dict[int, int] = {State.DONE: State.IN_PROGRESS, State.ROLLED_BACK:
 _KEY_LIFETIME = 23 * 3600
 # Makes the cluster show that the step is not undone.
 _NO_UNDO = Settled("DONE", "VERDICT_NO_UNDO")
+# With it, the cluster repeats the undo if it knows that the step is done.
+_NO_RECORD = Settled("DONE", "VERDICT_NO_RECORD")
 # Each running transaction has a connection.
 _TRANSACTIONS = 16
 
@@ -239,8 +241,11 @@ class _Step:
         if row is not None and rule(row, False, branch).run == "cancel":
             yield from self._undo_call(branch, row)
         answer = yield from self._in_table(self._table.answer(rule, branch))
-        may_stand = self._undo is None and row is not None and row.state in (State.DONE, State.UNDONE)
-        return _NO_UNDO if may_stand and rule is _rules.on_rollback and answer is None else answer
+        if rule is not _rules.on_rollback or answer is not None:
+            return answer
+        if row is None or row.state not in (State.DONE, State.UNDONE):
+            return _NO_RECORD
+        return _NO_UNDO if self._undo is None else None
 
     def _in_table(self, work: Steps[_T]) -> Steps[_T]:
         result: _T = yield self._wait(self._threads.submit(run, work))

@@ -65,7 +65,6 @@ class Participants:
         self._running = RunningCalls()
         self._client, self._threads = client, threads
         self._managers = {name: one if isinstance(one, InLoop) else InLoop(one, None) for name, one in managers.items()}
-        _require_own_tables(self._managers)
         self._stopping = threading.Event()
         self._attachment: Attachment | None = None
         self._server: Endpoint | None = None
@@ -185,16 +184,6 @@ class Participants:
             if settled.running():
                 settled.exception()
         return reply.retry_after_ms / 1000
-
-
-def _require_own_tables(managers: Mapping[str, InLoop]) -> None:
-    """Each would confirm and cancel the other's branches with its own functions."""
-    users: dict[str, str] = {}
-    for name, (manager, _) in managers.items():
-        if isinstance(manager, BranchTable | AsyncBranchTable):
-            first = users.setdefault(manager._store.place, name)
-            if managers[first].manager is not manager:
-                raise ValueError(f"{first} and {name} share a branch table: give each its own database or schema")
 
 
 def _prepare(manager: ResourceManager, request: Any) -> Steps[Any]:

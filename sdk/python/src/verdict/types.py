@@ -139,10 +139,6 @@ class CancelledAfterCommit(BaseException):
         return f"transaction {self.xid} has committed although its task was cancelled: catch verdict.CancelledAfterCommit"
 
 
-class UncheckedAbortWarning(RuntimeWarning):
-    """A `with client.transaction()` block ended in an abort, and the program never read the decision."""
-
-
 class Existing(Exception):
     """Another transaction works under the idempotency key, or has committed."""
 

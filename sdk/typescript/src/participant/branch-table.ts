@@ -120,11 +120,6 @@ export class BranchTable implements Participant {
     private readonly database: unknown,
   ) {}
 
-  /** @internal */
-  get tablePlace(): string {
-    return this.store.place;
-  }
-
   /**
    * Opens the branch table of a database, and creates or migrates its tables. Throws if the settings of the database do
    * not make a commit durable. `database` is a pool of `pg` or `mysql2`, or a connection of `better-sqlite3`, which the service

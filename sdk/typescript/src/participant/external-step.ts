@@ -63,6 +63,8 @@ const UNDO_TIME = 127;
 const EMPTY = Buffer.alloc(0);
 /** Makes the cluster show that the step is not undone. */
 const NO_UNDO = reasonOf("VERDICT_NO_UNDO", "", false);
+/** With it, the cluster repeats the undo if it knows that the step is done. */
+const NO_RECORD = reasonOf("VERDICT_NO_RECORD", "", false);
 const TOMBSTONE: Row = { state: State.RolledBack };
 /** The listed state of a step that has only an intention, or a tombstone. */
 const UNANSWERED = new Map<number, number>([[State.Done, IN_PROGRESS], [State.RolledBack, State.RolledBack]]);
@@ -106,9 +108,10 @@ export class ExternalStep implements Participant {
 
   rollback(call: BranchCall): Promise<SettleReply> {
     return this.#answer({ kind: "rollback", call }, false, async (row) => {
-      const mayStand = this.handler.undo === null && (row?.state === State.Done || row?.state === State.Undone);
       const reply = await this.table.rollback(call);
-      return mayStand && reply.settlement === "DONE" ? { ...reply, reason: NO_UNDO } : reply;
+      if (reply.settlement !== "DONE") return reply;
+      if (row?.state !== State.Done && row?.state !== State.Undone) return { ...reply, reason: NO_RECORD };
+      return this.handler.undo === null ? { ...reply, reason: NO_UNDO } : reply;
     });
   }
 

@@ -93,7 +93,6 @@ export class Participants {
     private readonly participants: Record<string, Participant>,
     private readonly options: ParticipantsOptions = {},
   ) {
-    requireOwnTables(participants);
     for (const [resource, participant] of Object.entries(participants)) void this.#inquire(resource, participant);
   }
 
@@ -391,19 +390,6 @@ function keyOf({ xid, number }: BranchId): string {
 /** Whether a certificate belongs to a node of the cluster. */
 function isNode(names: string | undefined): boolean {
   return /(^|, )URI:spiffe:\/\/[^/,]+\/node\/[0-9]+(,|$)/.test(names ?? "");
-}
-
-/** Each would confirm and cancel the other's branches with its own functions. */
-function requireOwnTables(participants: Record<string, Participant & { tablePlace?: string }>): void {
-  const users = new Map<string, string>();
-  for (const [resource, participant] of Object.entries(participants)) {
-    if (participant.tablePlace === undefined) continue;
-    const first = users.get(participant.tablePlace) ?? resource;
-    if (participants[first] !== participant) {
-      throw new TypeError(`${first} and ${resource} share a branch table: give each its own database or schema`);
-    }
-    users.set(participant.tablePlace, first);
-  }
 }
 
 function serverCredentials({ ca, cert, key }: EndpointTls): grpc.ServerCredentials {

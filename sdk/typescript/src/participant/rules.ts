@@ -16,6 +16,8 @@ export interface Row {
   reason?: Partial<Reason>;
   /** What a step of a saga has returned. */
   result?: Buffer;
+  /** The resource that has prepared the branch. Rows of release 0.1.5 and earlier have none. */
+  owner?: string;
 }
 
 export type Request =
@@ -57,6 +59,10 @@ const hazard = (settlement: Settlement, text: string): Plan => {
 /** `isExpired`: the transaction was begun before the horizon, so it can't commit if its branch is unknown. */
 export function plan(request: Request, known: Row | undefined, isExpired: boolean): Plan {
   const { kind, call } = request;
+  // Resources that share a table list each other's branches, and would end them with the wrong functions.
+  if (known?.owner !== undefined && known.owner !== call.resource) {
+    throw new Error(`the branch belongs to ${known.owner}, which shares this table: only a process that serves ${known.owner} can end it`);
+  }
   switch (kind) {
     case "record":
       if (isExpired && request.unlessExpired) return { reply: { recorded: undefined } };
@@ -188,7 +194,7 @@ export function afterWork({ kind, call }: Request, work: WorkResult): Plan & { r
     return { ...(!noConfirm && { run: "confirm" }), row: { state: State.Committed, result }, reply };
   }
   const isFinal = noConfirm && call.step !== null;
-  const row = { state: isFinal ? State.Done : State.Prepared, payload: call.payload, result };
+  const row = { state: isFinal ? State.Done : State.Prepared, payload: call.payload, result, ...(!isFinal && { owner: call.resource }) };
   return { row, reply: { vote: "PREPARED", result, noConfirm: isFinal } };
 }
 

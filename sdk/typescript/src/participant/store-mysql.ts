@@ -9,7 +9,6 @@
 import { connectMysql } from "../adapters/drivers/mysql2.js";
 import { messageOf } from "../core/report.js";
 import { type Work, runAsync } from "../core/work.js";
-import { SERVERS } from "../db/database-check.js";
 import { type Driver, type SqlValue, mysqlDriver } from "../db/driver.js";
 import { type Connect, type MysqlPool, type MysqlPoolConnection, takeLive } from "../db/lease.js";
 import {
@@ -40,12 +39,11 @@ export class MysqlStore implements Store {
   private constructor(
     private readonly connect: Connect<MysqlPoolConnection>,
     private readonly database: string,
-    readonly place: string,
   ) {}
 
   static async open(pool: MysqlPool): Promise<MysqlStore> {
     const connect = connectMysql(pool);
-    const [lease, { database, place }] = await takeLive(connect, async (connection) => {
+    const [lease, database] = await takeLive(connect, async (connection) => {
       const db = mysqlDriver(connection);
       const name = await checkServer(db, "the participant's database", false);
       const [stamp] = (await probe(db, "SELECT * FROM verdict_stamp")) ?? [];
@@ -53,12 +51,11 @@ export class MysqlStore implements Store {
       const horizon = await probe(db, "SELECT 1 FROM verdict_horizon LEFT JOIN verdict_branch ON FALSE");
       // Each statement of the schema commits, and the horizon's row comes last: a creation may have stopped before it.
       if (!horizon || (horizon.length === 0 && !stamp?.cluster)) await createTables(db, "verdict_branch_mysql.sql");
-      const { rows: [server] } = await db.run(`SELECT ${SERVERS.mysql} AS name`, []);
       await db.run(COMMIT, []);
-      return { database: name, place: `${String(server?.name)} ${name}` };
+      return name;
     });
     lease.end(true);
-    return new MysqlStore(connect, database, place);
+    return new MysqlStore(connect, database);
   }
 
   transaction<T>({ xid, number }: BranchId, work: (locked: LockedBranch) => Work<T>): Promise<T> {

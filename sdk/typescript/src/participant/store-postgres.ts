@@ -45,7 +45,6 @@ export class PostgresStore implements Store {
   private constructor(
     private readonly pool: Pool,
     private readonly schema: string,
-    readonly place: string,
   ) {
     this.#statements = new PreparedStatements(branchStatements(schema));
   }
@@ -63,10 +62,9 @@ export class PostgresStore implements Store {
         FROM unnest(ARRAY['verdict_branch', 'verdict_stamp', 'verdict_horizon']) AS tables (name)`);
       if (missing.rows[0].missing) await db.query(SCHEMA);
       // Later statements name the schema, because a session's search_path may change.
-      const schema = await db.query(`SELECT quote_ident(nspname) AS schema,
-        concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(), pg_class.oid) AS place
+      const schema = await db.query(`SELECT quote_ident(nspname) AS schema
         FROM pg_class JOIN pg_namespace space ON space.oid = relnamespace WHERE pg_class.oid = to_regclass('verdict_branch')`);
-      const store = new PostgresStore(pool, schema.rows[0].schema, schema.rows[0].place);
+      const store = new PostgresStore(pool, schema.rows[0].schema);
       const stamp = await db.query(`SELECT format::int FROM ${store.schema}.verdict_stamp`);
       const findResult = "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass('verdict_branch') AND attname = 'result'";
       await runAsync(migrate(adapt(db), `${store.schema}.`, stamp.rows[0]?.format, findResult));
@@ -91,7 +89,8 @@ export class PostgresStore implements Store {
       const save = async (row: Row, keepUntilMs: number) => {
         const fault = await guard.finish();
         if (fault) throw new Error(fault);
-        if (row.reason) {
+        // PostgreSQL logs the text of a statement that fails, and tracers record it. So the service's data is bound.
+        if (row.reason || row.owner || row.payload?.length || row.result?.length) {
           const values = [xidBytes(xid), branch, ...valuesOf(row), row.result ?? null, keepUntilMs, found.transaction];
           await ownStatement(db.query(branchStatements(this.schema).save, values));
         } else {

@@ -25,10 +25,8 @@ const ROLLS_BACK = /^SQLITE_(FULL|IOERR|BUSY|NOMEM|INTERRUPT|CONSTRAINT|CORRUPT|
 export class SqliteStore implements Store {
   /** After a failed write it is not known what is durable. */
   #failure: unknown;
-  readonly place: string;
 
   constructor(private readonly db: SqliteDatabase) {
-    this.place = String(this.#all("PRAGMA database_list")[0]?.file);
     const format = () => this.#all("SELECT format FROM verdict_stamp WHERE id = 1")[0]?.format;
     // Before anything is written: a table of a newer format stays as it is.
     if (this.#all("SELECT 1 FROM sqlite_master WHERE name = 'verdict_stamp'").length > 0) checkFormat(format() ?? FORMAT);

@@ -41,8 +41,6 @@ export interface LockedBranch {
 
 /** The tables `verdict_branch` and `verdict_stamp` of a database. */
 export interface Store {
-  /** The same for all stores with the same table. */
-  readonly place: string;
   /** Runs `work` in a local transaction that locks the branch. It must save the branch, or throw, which rolls back. */
   transaction<T>(branch: BranchId, work: (locked: LockedBranch) => Work<T>): Promise<T>;
   /** Makes the cluster and the incarnation of a message durable, after all transactions that have read the older ones. */
@@ -79,13 +77,14 @@ export function readRow(columns: Record<string, unknown>): Row | undefined {
     payload: payload as Buffer,
     result: (result as Buffer | null) ?? Buffer.alloc(0),
     ...(reason !== null && { reason: reasonOf(String(reason), String(sourceCode ?? ""), Boolean(retryable)) }),
+    ...(state === State.Prepared && sourceCode !== null && { owner: String(sourceCode) }),
   };
 }
 
-/** The values of the columns state, payload, reason, source_code and retryable. */
-export function valuesOf({ state, payload, reason }: Row): unknown[] {
+/** The values of the columns state, payload, reason, source_code and retryable. A prepared branch has no refusal, and its owner as the code. */
+export function valuesOf({ state, payload, reason, owner }: Row): unknown[] {
   const text = reason && (reason.text ?? "").replaceAll("\0", "\ufffd");
-  return [state, payload ?? Buffer.alloc(0), text, reason && (reason.sourceCode ?? ""), reason && (reason.retryable ?? false)];
+  return [state, payload ?? Buffer.alloc(0), text, reason ? (reason.sourceCode ?? "") : owner, reason && (reason.retryable ?? false)];
 }
 
 /** The first bytes of the xid of a transaction that begins at this time. Xids sort by it. */

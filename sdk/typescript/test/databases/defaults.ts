@@ -9,7 +9,7 @@ import { drizzle } from "drizzle-orm/node-postgres";
 import mysql from "mysql2/promise";
 import pg from "pg";
 import {
-  type AnyDatabase, BranchTable, Client, type Driver, Inbox, MysqlResource, Outbox, Participants, PostgresResource,
+  type AnyDatabase, BranchTable, Client, type Driver, ExternalStep, Inbox, MysqlResource, Outbox, Participants, PostgresResource,
 } from "verdict-client";
 import { eventOf } from "../messages.js";
 import { execute } from "../servers.js";
@@ -87,19 +87,41 @@ describe("defaults", LIMIT, () => {
     }
   });
 
-  test("two resources need a branch table each", async () => {
-    const handler = { reserve: nothing, confirm: nothing, cancel: nothing };
-    const opens = [
-      (name: string) => BranchTable.open(postgresPool(bankUrl.replace(/\w+$/, name)), handler),
-      (name: string) => BranchTable.open(mysqlPool(shopUrl.replace(/\w+$/, name)), handler),
-      (name: string) => BranchTable.open(new Database(join(servers.folder, name)), { reserve() {}, confirm() {}, cancel() {} }),
-    ];
-    for (const beside of [bankUrl, shopUrl]) for (const name of ["together", "apart"]) await createDatabase(beside, name);
-    for (const open of opens) {
-      const [seats, wallet, apart] = [await open("together"), await open("together"), await open("apart")];
-      assert.throws(() => void new Participants(client, { seats, wallet }).stop(), /seats and wallet.*own database or schema/);
-      await new Participants(client, { seats, apart }).stop();
+  test("a resource ends no branch of another one in its table", async () => {
+    const pools = [postgresPool(await createDatabase(bankUrl, "together")), mysqlPool(await createDatabase(shopUrl, "together"))];
+    for (const database of [...pools, new Database(join(servers.folder, "together"))]) {
+      const ended: string[] = [];
+      const handler = { reserve() {}, confirm: () => void ended.push("confirm"), cancel: () => void ended.push("cancel") };
+      const table = await BranchTable.open(database as pg.Pool, handler as never);
+      const seat = { ...stepCall(), resource: "seats", step: null };
+      await table.prepare(seat);
+      await assert.rejects(table.commit({ ...seat, resource: "wallet" }), /belongs to seats/);
+      await assert.rejects(table.rollback({ ...seat, resource: "wallet" }), /belongs to seats/);
+      await table.commit(seat);
+      assert.deepEqual(ended, ["confirm"]);
     }
+  });
+
+  test("an external step tells when it has no record to undo", async () => {
+    const step = await ExternalStep.open(new Database(join(servers.folder, "journal")), { call: nothing, undo: nothing });
+    const [known, unknown] = [stepCall(), stepCall()];
+    await step.prepare(known);
+    for (let repeat = 0; repeat < 2; repeat++) {
+      assert.equal((await step.rollback(known)).reason, undefined);
+      assert.equal((await step.rollback(unknown)).reason?.text, "VERDICT_NO_RECORD");
+    }
+  });
+
+  test("a step's input and result are not in the text of PostgreSQL's statements", async () => {
+    const url = await createDatabase(bankUrl, "unlogged");
+    const table = await BranchTable.open(postgresPool(url), { run: async () => "tok_result", undo: nothing });
+    await execute(url, `CREATE TABLE seen (query text);
+      CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO seen VALUES (current_query()); RETURN NULL; END';
+      CREATE TRIGGER see AFTER UPDATE ON verdict_branch FOR EACH ROW EXECUTE FUNCTION see()`);
+    await table.prepare({ ...stepCall(), payload: Buffer.from('"tok_input"') });
+    const seen = (await column(url, "SELECT query FROM seen")).join();
+    assert.match(seen, /verdict_/);
+    assert.doesNotMatch(seen, new RegExp(`tok_|${Buffer.from("tok_").toString("hex")}`));
   });
 
   test("false from reserve refuses the branch", async () => {

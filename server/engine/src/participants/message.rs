@@ -2,14 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Stamp, Voted};
-use verdict_protocol::{BranchId, Conclusion, Outcome, Recorded, ResourceName, Settlement, internal::Event};
+use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Stamp, Voted};
+use verdict_protocol::{BranchId, Conclusion, Outcome, Recorded, ResourceName, Settlement, Vote, internal::Event};
 
 use super::contacts::Failure;
 use crate::group::Group;
 
 /// The reason with which a participant acknowledges the abort of a step that it has begun, and cannot undo.
 const NO_UNDO: &str = "VERDICT_NO_UNDO";
+/// The reason with which it acknowledges the abort of a step whose effect is elsewhere, if it has no record of that effect.
+const NO_RECORD: &str = "VERDICT_NO_RECORD";
 
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
@@ -114,14 +116,28 @@ impl Message {
                     Outcome::Committed => manager.commit(request).await,
                     Outcome::Aborted => manager.rollback(request).await,
                 }?;
-                if is_step && outcome.value() == Outcome::Aborted && settled.reason.is_some_and(|it| it.text == NO_UNDO)
-                {
-                    Box::pin(group.log_missing_undo(branch)).await?;
+                let is_undo = is_step && outcome.value() == Outcome::Aborted;
+                match settled.reason.as_ref().filter(|_| is_undo).map(|reason| reason.text.as_str()) {
+                    Some(NO_UNDO) => Box::pin(group.log_missing_undo(branch)).await?,
+                    Some(NO_RECORD) => require_not_done(&group, branch)?,
+                    _ => {}
                 }
                 Event::Acknowledged { branch, settlement: settled.settlement }
             }
         })
     }
+}
+
+/// A process with another table, or one that has lost its file, would report an undo that never ran. So the undo is repeated,
+/// until a process with the record gets it.
+fn require_not_done(group: &Group, step: BranchId) -> Result<(), NotAnswered> {
+    let vote = group.read(|ledger, _| ledger.transaction(step.xid)?.branches.get(&step.number)?.vote);
+    if vote != Some(Vote::Prepared) {
+        return Ok(());
+    }
+    let what = "the step is done, but this process has no record of it: give all processes of the resource the same lasting \
+                database, or undo the step by hand";
+    Err(ErrorReply::wrap(what.to_owned(), NO_RECORD))
 }
 
 fn settled_step(branch: BranchId, conclusion: Conclusion, is_by_hand: bool) -> Event {

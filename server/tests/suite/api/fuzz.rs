@@ -133,7 +133,7 @@ fn connection_strings_name_hosts_or_are_refused() {
 async fn the_sections_of_a_backup_are_refused_or_can_be_restored() {
     let cluster = Cluster::start_with_config("approval = 'signal'\n").await;
     cluster.create_tenants(["shop"]);
-    commit(cluster.client().transaction(), &["seats", "wallet"], "1").await;
+    _ = commit(cluster.client().transaction(), &["seats", "wallet"], "1").await;
     for (last, wait) in [("wallet", "10s"), ("approval", "200ms")] {
         let body = format!(r#"{{"steps": [{{"resource": "seats"}}, {{"resource": "{last}"}}], "wait": "{wait}"}}"#);
         http(&cluster.http[&1], "POST /v1/sagas", &[("Idempotency-Key", last)], &body).ok();

@@ -51,7 +51,7 @@ async fn commit_for(verdict: &Verdict, duration: Duration) {
         if begin.elapsed() >= duration && count >= 30 {
             return;
         }
-        commit(verdict.transaction(), &["seats"], "count").await;
+        _ = commit(verdict.transaction(), &["seats"], "count").await;
     }
 }
 
@@ -129,7 +129,7 @@ async fn a_killed_node_keeps_its_history_and_reports_the_gaps() {
     cluster.kill(node);
     let missed = commit(client.transaction(), &["seats"], "count").await.log_index;
     let needs_snapshot = async || {
-        commit(client.transaction(), &["seats"], "count").await;
+        _ = commit(client.transaction(), &["seats"], "count").await;
         cluster.has_purged(missed)
     };
     cluster.wait_until("the killed node needs a snapshot", needs_snapshot).await;

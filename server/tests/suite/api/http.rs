@@ -139,7 +139,7 @@ async fn metrics_are_those_of_the_catalog_whatever_callers_send() {
         booking.add(resource.try_into().unwrap(), "work".into()).unwrap();
         booking.commit().await
     };
-    commit("seats".to_owned()).await.unwrap();
+    _ = commit("seats".to_owned()).await.unwrap();
     commit("nowhere".to_owned()).await.unwrap_err();
     let series = || -> BTreeSet<String> {
         let text = get(&cluster, leader, "/metrics").body;

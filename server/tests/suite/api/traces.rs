@@ -143,7 +143,7 @@ async fn traces_reach_a_collector_that_requires_tls_and_a_client_certificate() {
         cluster.leader().await;
         let mut booking = cluster.client().transaction();
         booking.add(name("wallet"), "count".into()).unwrap();
-        booking.commit().await.unwrap();
+        _ = booking.commit().await.unwrap();
         cluster.wait_for(trust, |_| !collector.names(booking.xid().as_bytes()).is_empty()).await;
     }
 }

@@ -116,7 +116,7 @@ fn status_list_and_show_print_tables_and_json() {
         assert_eq!(node.json(&["tx", "show", &xid.to_string()])["state"], "ACTIVE");
         assert_eq!(node.json(&["tx", "list"])["transactions"][0]["xid"], xid.to_string());
         assert!(node.text(&["tx", "list"]).contains(&xid.to_string()));
-        verdict.resume(xid).rollback("changed my mind").await.unwrap();
+        _ = verdict.resume(xid).rollback("changed my mind").await.unwrap();
         let view = node.json(&["tx", "show", &xid.to_string()]);
         assert!(view["outcome"] == "ABORTED" && view["reason"]["code"] == "ROLLBACK", "{view}");
         let text = node.text(&["tx", "show", &xid.to_string()]);
@@ -244,7 +244,7 @@ fn watch_prints_each_event_as_a_line() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let xid = runtime.block_on(async {
         let begun = node.client().begin(Duration::from_secs(60)).await.unwrap();
-        begun.rollback("changed my mind").await.unwrap();
+        _ = begun.rollback("changed my mind").await.unwrap();
         begun.xid().to_string()
     });
     let lines = watch(&["--after", "0", "-o", "json"], 3);

@@ -113,7 +113,7 @@ async fn the_leader_logs_once_that_a_participant_fails_and_once_that_it_recovere
     let leader = cluster.leader().await;
     cluster.control("seats").fail_commits(true);
     for _ in 0..3 {
-        commit(cluster.client().transaction(), &["seats"], "work").await;
+        _ = commit(cluster.client().transaction(), &["seats"], "work").await;
     }
     cluster.wait_for_log(leader, "lost participant seats").await;
     cluster.control("seats").fail_commits(false);

@@ -164,14 +164,14 @@ async fn a_dead_node_is_replaced_and_another_one_moves() {
     run(&shop, &format!("move 2 {moved} --wait 1m")).unwrap();
     kill_node(&mut shop, 1);
     let client = shop.connect(shop.create("client", "checkout")).with_deadline(MAX_WAIT);
-    client.transaction().rollback("nodes 2 and 4 are a majority").await.unwrap();
+    _ = client.transaction().rollback("nodes 2 and 4 are a majority").await.unwrap();
     let nodes = client.cluster_status().await.unwrap().nodes;
     assert_eq!(nodes.iter().map(|node| node.node).collect::<Vec<_>>(), [1, 2, 4]);
     assert_eq!(nodes[1].address, moved);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_copied_folder_of_a_single_node_starts_unless_the_restart_is_strict() {
+async fn the_copied_folder_of_a_single_node_waits_until_it_is_trusted() {
     let mut shop = Shop::open_at(vec![new_address()]).await;
     let client = shop.connect(shop.create("client", "checkout")).with_deadline(MAX_WAIT);
     let _participants = shop.attach(&["seats"]).await;
@@ -179,22 +179,11 @@ async fn the_copied_folder_of_a_single_node_starts_unless_the_restart_is_strict(
     shop.kill();
     fs::rename(shop.path("node-1"), shop.path("old")).unwrap();
     assert!(Command::new("cp").arg("-a").args([shop.path("old"), shop.path("node-1")]).status().unwrap().success());
-    let config = shop.path("node-1/node.toml");
-    let text = fs::read_to_string(&config).unwrap();
-    fs::write(&config, format!("restart = 'strict'\n{text}")).unwrap();
     shop.start_node(1, &[]);
     wait_for_log(&shop, 1, "--trust-folder").await;
+    client.with_deadline(Duration::from_secs(1)).get(decision.xid).await.unwrap_err();
     shop.kill();
 
-    fs::write(&config, &text).unwrap();
-    shop.start().await;
-    wait_for_log(&shop, 1, "seems to be a copy").await;
-    assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision.clone()));
-
-    shop.kill();
-    fs::remove_dir_all(shop.path("node-1")).unwrap();
-    assert!(Command::new("cp").arg("-a").args([shop.path("old"), shop.path("node-1")]).status().unwrap().success());
-    fs::write(&config, format!("restart = 'strict'\n{text}")).unwrap();
     shop.start_node(1, &["--trust-folder"]);
     assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision));
 }

@@ -75,7 +75,7 @@ async fn old_connections_are_closed_and_work_goes_on() {
 async fn appends_batches_and_snapshots_are_measured() {
     let cluster = Cluster::start_with_config("[log]\nsnapshot_every = 10\n").await;
     for _ in 0..20 {
-        commit(cluster.client().transaction(), &["seats"], "work").await;
+        _ = commit(cluster.client().transaction(), &["seats"], "work").await;
     }
     for metric in ["append_seconds", "batch_commands", "snapshot_seconds"] {
         let prefix = format!("verdict_{metric}_count ");

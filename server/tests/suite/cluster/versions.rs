@@ -11,7 +11,7 @@ use crate::support::{Cluster, MAX_WAIT, commit, http, stderr, stdout, verdict};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_has_the_highest_version_and_shows_it() {
     let cluster = Cluster::start().await;
-    commit(cluster.client().transaction(), &["seats"], "1").await;
+    _ = commit(cluster.client().transaction(), &["seats"], "1").await;
     assert_eq!(stdout(&verdict(["--version"]).output().unwrap()), format!("verdict {PROGRAM}\n"));
     let program = format!("{PROGRAM}, up to version 9");
     let shows = |text: String, version: &str| text.matches(&program).count() == 3 && text.contains(version);
@@ -35,7 +35,7 @@ async fn a_node_whose_ledger_differs_is_reported() {
     assert!(cluster.run(1, &["cluster", "limits", "set", "keys=7"]).status.success());
     let client = cluster.client();
     let has_audit_in_snapshot = async || {
-        commit(client.transaction(), &["seats"], "1").await;
+        _ = commit(client.transaction(), &["seats"], "1").await;
         let manifest = std::fs::read(cluster.data_folder(3).join("snapshot.manifest")).unwrap_or_default();
         String::from_utf8_lossy(&manifest).contains("audit-")
     };
@@ -52,7 +52,7 @@ async fn a_node_whose_ledger_differs_is_reported() {
 
     let reported = async {
         loop {
-            commit(client.transaction(), &["seats"], "1").await;
+            _ = commit(client.transaction(), &["seats"], "1").await;
             let report = stdout(&cluster.run(1, &["doctor"]));
             if report.contains("nodes 1 and 3 differ") && report.contains("nodes 2 and 3 differ") {
                 return report;

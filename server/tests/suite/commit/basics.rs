@@ -10,7 +10,7 @@ async fn a_commit_through_any_node_takes_effect_once_at_each_participant() {
     let cluster = Cluster::start().await;
     for node in cluster.nodes.keys() {
         let verdict = cluster.client_of(*node);
-        PendingCommit::start(&verdict, &RESOURCES).commits_once(&cluster).await;
+        _ = PendingCommit::start(&verdict, &RESOURCES).commits_once(&cluster).await;
         let leader = cluster.leader().await;
         assert_eq!(verdict.cluster_status().await.unwrap().leader, Some(leader), "according to node {node}");
     }

@@ -126,7 +126,7 @@ async fn bytes_in_the_log() {
     };
     let before = written();
     for _ in 0..COMMITS {
-        commit(verdict.transaction(), &["seats", "wallet"], "count").await;
+        _ = commit(verdict.transaction(), &["seats", "wallet"], "count").await;
     }
     check(&[("log bytes", written() - before, 1_100.0)]);
 }

@@ -142,7 +142,7 @@ async fn all_transactions_that_were_voting_commit_after_the_leader_died() {
     test.cluster.kill(test.leader);
     test.cluster.control("tickets").prepare.open();
     for commit in commits {
-        commit.commits_once(&test.cluster).await;
+        _ = commit.commits_once(&test.cluster).await;
     }
     assert!(RESOURCES.iter().all(|resource| test.cluster.effects(resource).cancelled.is_empty()));
 }

@@ -39,7 +39,7 @@ async fn an_idempotency_key_belongs_to_one_transaction_until_that_is_aborted_als
     cluster.kill(leader);
     let status = existing(&verdict, "order 7").await;
     assert_eq!((status.xid, status.state), (first.xid(), State::Active));
-    first.rollback("the customer waits no longer").await.unwrap();
+    _ = first.rollback("the customer waits no longer").await.unwrap();
 
     let second = commit(begin(&verdict, "order 7").await, &["seats"], "work").await;
     assert_eq!(second.outcome, Outcome::Committed);

@@ -55,7 +55,8 @@ async fn a_copy_of_the_database_is_refused_before_prepare_and_a_restart_is_not()
     let before = copy.balances("bank").await;
     // The leader answers `unchecked` until it has connected again.
     let is_checked = async || {
-        let answer = verdict.check_database(&name("bank"), "", "").await.unwrap();
+        let answer =
+            verdict.check_database(&name("bank"), "", "", verdict_client::AgentPlace::Participant).await.unwrap();
         matches!(answer, DatabaseCheck::Mismatch(_))
     };
     cluster.wait_until("the leader reads the database", is_checked).await;
@@ -84,7 +85,10 @@ async fn work_goes_on_if_the_leader_cannot_reach_the_database() {
     fs::write(server.file("dsn"), server.dsn(APP, "missing")).unwrap();
     let cluster = start_cluster(server.file("dsn").as_ref()).await;
     let verdict = cluster.client();
-    let answer = verdict.check_database(&name("bank"), "bank", "a server").await.unwrap();
+    let answer = verdict
+        .check_database(&name("bank"), "bank", "a server", verdict_client::AgentPlace::Participant)
+        .await
+        .unwrap();
     assert!(matches!(&answer, DatabaseCheck::Unchecked(why) if why.contains("missing")), "{answer:?}");
     let bank = Postgres::open(&verdict, name("bank"), pool(&server.dsn(APP, "bank"), 1).unwrap()).await.unwrap();
     assert_eq!(pay(&verdict, &bank).await.outcome, Outcome::Committed);
@@ -92,7 +96,14 @@ async fn work_goes_on_if_the_leader_cannot_reach_the_database() {
     for (resource, database, code) in
         [("nobody", "bank", RefusalCode::UnknownResource), ("bank", &"x".repeat(513), RefusalCode::Invalid)]
     {
-        assert_eq!(verdict.check_database(&name(resource), database, "").await.unwrap_err().code(), Some(code));
+        assert_eq!(
+            verdict
+                .check_database(&name(resource), database, "", verdict_client::AgentPlace::Participant)
+                .await
+                .unwrap_err()
+                .code(),
+            Some(code)
+        );
     }
 }
 
@@ -123,7 +134,20 @@ async fn the_case_of_a_name_counts_where_it_counts_for_the_server() {
     for error in errors {
         assert!(error.contains(r#"to "Bank""#) && error.contains(r#"is "bank""#), "{error}");
     }
-    let answer = verdict.check_database(&name("lenient"), "bank", "").await.unwrap();
+    let answer =
+        verdict.check_database(&name("lenient"), "bank", "", verdict_client::AgentPlace::Participant).await.unwrap();
     assert!(matches!(answer, DatabaseCheck::Mismatch(_)), "the leader reads the database: {answer:?}");
     open("lenient", &lenient).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL"]
+async fn the_name_of_a_participant_is_refused_unless_it_serves_the_agent() {
+    let server = PostgresServer::start(PREPARES).await;
+    server.database("bank").await;
+    let cluster = Cluster::start_with_config("[resources]\nledger = 'stream'").await;
+    let (verdict, connections) = (cluster.client(), pool(&server.dsn(APP, "bank"), 1).unwrap());
+    let error = with_causes(&Postgres::open(&verdict, name("ledger"), connections.clone()).await.unwrap_err());
+    assert!(error.contains("ledger is not a database"), "{error}");
+    Postgres::open_with_own_agent(&verdict, name("ledger"), connections).await.unwrap();
 }

@@ -11,7 +11,7 @@ fn start_commit(cluster: &Cluster, resources: &[&'static str]) -> PendingCommit 
 }
 
 async fn commit_once(cluster: &Cluster) {
-    start_commit(cluster, &RESOURCES).commits_once(cluster).await;
+    _ = start_commit(cluster, &RESOURCES).commits_once(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -60,7 +60,7 @@ async fn the_next_leader_asks_for_a_missing_vote_through_a_new_stream() {
     cluster.wait_until_unanswered(pending.xid).await;
     assert_eq!(cluster.control("tickets").prepare.calls(), 1, "the request of the next leader joins it");
     cluster.control("tickets").prepare.open();
-    pending.commits_once(&cluster).await;
+    _ = pending.commits_once(&cluster).await;
     cluster.wait_until_attached(cluster.leader().await).await;
 }
 
@@ -78,7 +78,7 @@ async fn the_next_leader_sends_the_outcome_again_through_new_streams() {
     for resource in RESOURCES {
         cluster.control(resource).commit.open();
     }
-    pending.commits_once(&cluster).await;
+    _ = pending.commits_once(&cluster).await;
 }
 
 /// Retries while no other node has replied to the leader recently.
@@ -134,7 +134,7 @@ async fn a_commit_waits_for_a_participant_that_opens_its_stream_later() {
     let pending = start_commit(&cluster, &RESOURCES);
     cluster.wait_for_status(pending.xid, "no stream", |status| waits_for_stream(status, "wallet")).await;
     let (wallet, _) = cluster.start_replica("wallet");
-    pending.commits_once(&cluster).await;
+    _ = pending.commits_once(&cluster).await;
     wallet.stop().await;
 }
 
@@ -158,7 +158,7 @@ async fn two_processes_of_a_participant_share_the_calls_and_one_takes_over_when_
     replica_control.prepare.open();
     drop(cluster.attached.remove("seats"));
     for commit in pending {
-        commit.commits_once(&cluster).await;
+        _ = commit.commits_once(&cluster).await;
     }
     cluster.control("seats").prepare.open();
     replica.stop().await;
@@ -181,7 +181,7 @@ async fn a_participant_that_stops_sends_its_last_vote_and_gets_no_further_calls(
     assert_eq!(cluster.effects("seats").confirmed.len(), 0, "no process was left for the outcome");
 
     let (replica, _) = cluster.start_replica("seats");
-    next.commits_once(&cluster).await;
+    _ = next.commits_once(&cluster).await;
     cluster.wait_until_confirmed(&branches).await;
     replica.stop().await;
 }

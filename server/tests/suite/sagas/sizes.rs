@@ -140,7 +140,7 @@ async fn above_the_limit_on_open_bytes_new_work_is_refused_and_long_results_wait
     let has_no_room = |status: &verdict_client::TransactionStatus| status.branches[1].last_error.contains("no room");
     cluster.wait_for_status(late.xid(), "its result waits", has_no_room).await;
 
-    full[0].cancel("enough").await.unwrap();
+    _ = full[0].cancel("enough").await.unwrap();
     let SagaOutcome::Committed(results) = late.outcome().await.unwrap() else { panic!("aborted") };
     assert_eq!(results.raw(2).unwrap().len(), LONGEST);
 }

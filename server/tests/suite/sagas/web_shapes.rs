@@ -191,7 +191,7 @@ async fn an_undo_gets_headers_and_redirected_results_and_a_missing_value_shows_a
     service.answer("result", Answer::With(200, r#"{"id": 7}"#));
     cluster.wait_for_status(saga, "it is shipped", |status| status.branches[2].vote.is_some()).await;
     cluster.kill(cluster.leader().await);
-    cluster.client().resume(saga).rollback("no").await.unwrap();
+    _ = cluster.client().resume(saga).rollback("no").await.unwrap();
     cluster.wait_for_state(saga, State::Ended).await;
     let last = ["GET /result", "POST /ship", "POST /recall/a%2Fb", "POST /refund/7", "POST /bookings/a%20b?v=1"];
     assert!(service.lines().ends_with(&last.map(String::from)), "{:?}", service.lines());

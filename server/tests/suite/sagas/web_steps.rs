@@ -266,7 +266,7 @@ async fn a_web_service_keeps_its_kind_until_its_steps_have_ended() {
     fs::write(&file, "[resources]\napproval = 'signal'\npay = 'signal'\n").unwrap();
     let change = || cluster.run(1, &["apply", "--yes", "-f", file.to_str().unwrap()]);
     assert!(stderr(&change()).contains("cannot change from web to signal"));
-    cluster.client().resume(saga).rollback("cancelled").await.unwrap();
+    _ = cluster.client().resume(saga).rollback("cancelled").await.unwrap();
     cluster.wait_for_state(saga, State::Ended).await;
     assert_eq!(service.lines(), ["POST /pay", "POST /undo-pay"]);
     assert!(change().status.success());

@@ -15,7 +15,7 @@ mod statements;
 use std::{error::Error, sync::Arc, time::Duration};
 
 use tokio::sync::OnceCell;
-use verdict_client::{CallError, NotAnswered, Settled, Verdict};
+use verdict_client::{AgentPlace, CallError, NotAnswered, Settled, Verdict};
 use verdict_types::{ClusterId, Outcome, ResourceName};
 
 use self::{evidence::EvidenceTable, finishing::Finisher, location::locate, procedures::Rollbacks, settings::Settings};
@@ -107,7 +107,12 @@ pub struct Resource<D> {
 }
 
 impl<D: Driver> Resource<D> {
-    pub async fn open(verdict: &Verdict, resource: ResourceName, driver: D) -> Result<Self, Problem<D::Error>> {
+    pub async fn open(
+        verdict: &Verdict,
+        resource: ResourceName,
+        driver: D,
+        agent: AgentPlace,
+    ) -> Result<Self, Problem<D::Error>> {
         if resource.as_str().len() > MAX_RESOURCE {
             return Err(Problem::NameTooLong);
         }
@@ -119,7 +124,7 @@ impl<D: Driver> Resource<D> {
             return Err(Problem::UnsafeSetting { setting, value, advice });
         }
         let location = locate(&mut connection).await.map_err(Problem::Database)?;
-        let locations = Arc::new(LocationCheck::new(verdict, &resource));
+        let locations = Arc::new(LocationCheck::new(verdict, &resource, agent));
         locations.check(&location).await?;
         let exists = table.create_unless_empty(&mut connection).await.map_err(Problem::Evidence)?;
         let has_table = Arc::new(OnceCell::new_with(exists.then_some(())));

@@ -19,7 +19,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use verdict_client::{CallError, Verdict};
+use verdict_client::{AgentPlace, CallError, Verdict};
 use verdict_types::{ClusterId, ResourceName};
 
 pub use self::{errors::server_error, guard::Guard, session::SessionBranch};
@@ -132,7 +132,12 @@ pub struct Resource<D> {
 }
 
 impl<D: Driver> Resource<D> {
-    pub async fn open(verdict: &Verdict, resource: ResourceName, driver: D) -> Result<Self, ProblemOf<D>> {
+    pub async fn open(
+        verdict: &Verdict,
+        resource: ResourceName,
+        driver: D,
+        agent: AgentPlace,
+    ) -> Result<Self, ProblemOf<D>> {
         let cluster = cluster_for(verdict, &resource).await.map_err(Problem::Cluster)?;
         let mut connection = driver.take().await.map_err(Problem::Connect)?;
         let read = async {
@@ -145,7 +150,7 @@ impl<D: Driver> Resource<D> {
         if let Some(CheckResult { setting, value, advice, .. }) = find_error(&resource, findings) {
             return Err(Problem::UnsafeSetting { setting, value, advice });
         }
-        let locations = Arc::new(LocationCheck::new(verdict, &resource));
+        let locations = Arc::new(LocationCheck::new(verdict, &resource, agent));
         locations.check(&location).await?;
         let (server, own_name, has_roles, changes_roles) = Default::default();
         Ok(Self {

@@ -127,12 +127,12 @@ impl Tables {
         let key = key(branch);
         let Row { record, payload, reason, .. } = row;
         let result = row.stored_result().map_or_else(|| "NULL".to_owned(), |result| format!("X'{}'", hex(result)));
-        let text = |text: fn(&Reason) -> &str| match reason {
-            Some(reason) => format!("CONVERT(X'{}' USING utf8mb4)", hex(text(reason))),
+        let text = |text: Option<&str>| match text {
+            Some(text) => format!("CONVERT(X'{}' USING utf8mb4)", hex(text)),
             None => "NULL".to_owned(),
         };
         let retryable = reason.as_ref().map_or("NULL", |reason| if reason.retryable { "TRUE" } else { "FALSE" });
-        let (reason, source_code) = (text(|reason| &reason.text), text(|reason| &reason.source_code));
+        let (reason, source_code) = (text(reason.as_ref().map(|reason| reason.text.as_str())), text(row.stored_code()));
         let statements = format!(
             "RELEASE SAVEPOINT {SAVEPOINT}; \
              UPDATE {database}.verdict_branch SET state = {}, payload = X'{}', reason = {reason}, \
@@ -250,17 +250,13 @@ fn read(stamp: &[SqlRow], row: &[SqlRow], horizon: &[SqlRow]) -> Option<Locked> 
     let text: Option<String> = get(row, 2)?;
     let source_code: Option<String> = get(row, 3)?;
     let retryable: Option<bool> = get(row, 4)?;
+    let record = record_of_state(state.into())?;
+    let owner = Row::read_owner(record, source_code.as_deref());
     let reason = text.map(|text| Reason::refused(text, source_code.unwrap_or_default(), retryable.unwrap_or_default()));
     let result: Option<Vec<u8>> = get(row, 5)?;
     let is_step = result.is_some();
     let result = result.unwrap_or_default();
-    let row = Row {
-        record: record_of_state(state.into())?,
-        payload: get::<Vec<u8>>(row, 1)?.into(),
-        reason,
-        result,
-        is_step,
-    };
+    let row = Row { record, owner, payload: get::<Vec<u8>>(row, 1)?.into(), reason, result, is_step };
     Some(Locked { fence, row: Some(row), is_blocked })
 }
 

@@ -405,7 +405,7 @@ impl TableTxn for PostgresTxn<'_> {
     async fn save(&mut self, branch: BranchId, row: &Row, keep_until: LogTime) -> Result<(), TxnError> {
         let (xid, number) = (&branch.xid.as_bytes()[..], i64::from(branch.number));
         let text = row.reason.as_ref().map(|reason| without_nul(&reason.text));
-        let source_code = row.reason.as_ref().map(|reason| without_nul(&reason.source_code));
+        let source_code = row.stored_code().map(without_nul);
         let retryable = row.reason.as_ref().map(|reason| reason.retryable);
         let state = state_code(row.record);
         let keep_until = signed(keep_until.as_millis());
@@ -431,9 +431,10 @@ fn read_row(row: &SqlRow) -> Result<Option<Row>, TxnError> {
     let text: Option<String> = row.try_get(2).map_err(txn_error)?;
     let source_code: Option<String> = row.try_get(3).map_err(txn_error)?;
     let retryable: Option<bool> = row.try_get(4).map_err(txn_error)?;
+    let owner = Row::read_owner(record, source_code.as_deref());
     let reason = text.map(|text| Reason::refused(text, source_code.unwrap_or_default(), retryable.unwrap_or_default()));
     let result: Option<Vec<u8>> = row.try_get(6).map_err(txn_error)?;
-    Ok(Some(Row { record, payload, reason, is_step: result.is_some(), result: result.unwrap_or_default() }))
+    Ok(Some(Row { record, payload, reason, is_step: result.is_some(), result: result.unwrap_or_default(), owner }))
 }
 
 /// PostgreSQL's text type can't hold this character.

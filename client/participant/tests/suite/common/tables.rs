@@ -228,3 +228,15 @@ pub(crate) async fn assert_records_are_listed(table: &dyn ResourceManager) {
 
 /// As in docs/branch-tables.md.
 pub(crate) const UNBLOCK: &str = "UPDATE verdict_branch SET keep_until_ms = 0 WHERE keep_until_ms = 9000000000000000";
+
+/// `table` has no branches yet. A resource that shares it finds a prepared branch of another one.
+pub(crate) async fn assert_only_the_owner_ends_a_branch(table: &dyn ResourceManager) {
+    assert_eq!(vote(table, 1, "one seat").await, Vote::Prepared);
+    let wallet = Settle { resource: "wallet".try_into().unwrap(), ..settle(1) };
+    for answer in [table.commit(wallet.clone()).await, table.rollback(wallet).await] {
+        assert!(unanswered(answer).contains("belongs to seats"));
+    }
+    assert_eq!(table.recover(9).await.unwrap(), [branch(1)]);
+    table.commit(settle(1)).await.unwrap();
+    assert_eq!(table.recover(9).await.unwrap(), []);
+}

@@ -15,7 +15,6 @@ from .._db._drivers import error_code, error_number
 from .._db._locations import mysql_options
 from .._db._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
 from .._rpc._calls import run
-from .._transaction._database_check import MYSQL_SERVER
 from ..contract import Branch, Refusal, Stamp
 from ._formats import migrate, read_format
 from ._rules import Row
@@ -44,7 +43,6 @@ class MysqlStore:
                 for statement in read_statements("mysql.sql"):
                     self._execute(db, statement)
             migrate(db)
-            self.place = str(self._execute(db, f"SELECT {MYSQL_SERVER}, DATABASE()"))
 
     def _has_tables(self, db: Any) -> bool:
         """The row of the horizon is written last."""

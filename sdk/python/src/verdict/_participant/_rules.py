@@ -45,6 +45,8 @@ class Row:
     payload: bytes = b""
     refusal: Refusal | None = None
     result: bytes = b""
+    owner: str | None = None
+    """The resource that has prepared the branch. Rows of release 0.1.5 and earlier have none."""
 
 
 Answer = Done | ReadOnly | Refusal | Settled | Row | None
@@ -65,6 +67,14 @@ class Plan:
 MAX_RESULT = 65_535
 NOT_JSON = "RESULT_NOT_JSON"
 _TOO_OLD = "the transaction is older than this participant's records"
+
+
+def require_owner(row: Row | None, branch: Branch) -> None:
+    """Resources that share a table list each other's branches, and would end them with the wrong functions."""
+    if row is not None and row.owner not in (None, branch.resource):
+        raise RuntimeError(
+            f"the branch belongs to {row.owner}, which shares this table: only a process that serves {row.owner} can end it"
+        )
 
 
 def on_prepare(row: Row | None, expired: bool, _: Branch) -> Plan:
@@ -153,7 +163,7 @@ def after_reserve(answer: Done | ReadOnly | None, branch: Branch, *, one_phase: 
         return Plan(answer, Row(State.READ_ONLY))
     # Outside of a saga every branch waits for its outcome.
     state = State.DONE if is_final and branch.is_step else State.PREPARED
-    row = Row(state, branch.payload, result=result)
+    row = Row(state, branch.payload, result=result, owner=branch.resource if state == State.PREPARED else None)
     return Plan(_output(row), row)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import os
 import sqlite3
 import threading
 import weakref
@@ -38,7 +37,6 @@ _LOCK_BRANCH = f"""INSERT INTO verdict_branch AS branch (xid, number, state, pay
 _READ_FENCE = "SELECT format, cluster, incarnation, horizon_ms FROM verdict_stamp JOIN verdict_horizon USING (id) WHERE id = 1"
 # A prepared statement is missing, or exists already.
 _OTHER_SESSION = ("26000", "42P05")
-_PLACE = "SELECT extract(epoch FROM pg_postmaster_start_time()), current_database(), 'verdict_branch'::regclass::oid"
 _HAS_DURABLE_STORAGE = """SELECT coalesce(current_setting('verdict.durable_storage', true) = 'on'
     OR current_setting('neon.timeline_id', true) <> '' OR to_regproc('aurora_version') IS NOT NULL, false)"""
 _IN_DOUBT = "SELECT xid, number FROM verdict_branch WHERE state = 0 ORDER BY xid, number LIMIT ?"
@@ -59,8 +57,6 @@ class Sqlite:
         self._lock = threading.RLock()
         self._reader_lock = threading.Lock()
         self._is_guarded = False
-        self.place = os.path.realpath(path) if path not in ("", ":memory:") else str(id(self))
-        """The same for all stores with the same table."""
         self._db = sqlite3.connect(path, timeout=5, isolation_level=None, check_same_thread=False)
         try:
             self._create_tables()
@@ -213,7 +209,6 @@ class Postgres:
             names = ("verdict_branch", "verdict_stamp", "verdict_horizon")
             if any(db.execute("SELECT to_regclass(%s) IS NULL", [name]).fetchone()[0] for name in names):
                 db.execute(_schema("postgres"))
-            self.place = str(db.execute(_PLACE).fetchone())
 
     @_steps
     def close(self) -> Steps[None]:
@@ -354,9 +349,7 @@ class AsyncPostgres(Postgres):
     run: Any = staticmethod(run_async)
 
     def _create_tables(self) -> None:
-        blocking = Postgres(self._url)
-        self.place = blocking.place
-        blocking.close()
+        Postgres(self._url).close()
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[Any]:
@@ -411,12 +404,12 @@ def _row(found: Any, *, blocked: int = _BLOCKED) -> Row | None:
         return None
     state, payload, text, code, retryable, result, _ = found
     refusal = None if text is None else Refusal(text, code or "", retryable=bool(retryable))
-    return Row(State(state), bytes(payload), refusal, bytes(result or b""))
+    return Row(State(state), bytes(payload), refusal, bytes(result or b""), code if state == State.PREPARED else None)
 
 
 def _values(row: Row) -> tuple[object, ...]:
-    """state, payload, reason, source_code and retryable."""
+    """state, payload, reason, source_code and retryable. A prepared branch has no refusal, and its owner as the code."""
     refusal = row.refusal
     if refusal is None:
-        return int(row.state), row.payload, None, None, None
+        return int(row.state), row.payload, None, row.owner, None
     return int(row.state), row.payload, refusal.text, refusal.code, refusal.retryable

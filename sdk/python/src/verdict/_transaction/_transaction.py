@@ -6,11 +6,8 @@ import asyncio
 import contextlib
 import dataclasses
 import os
-import sys
 import threading
 import uuid
-import warnings
-import weakref
 from typing import Any
 
 from .._rpc import _api
@@ -30,7 +27,7 @@ from ._postgres import PostgresBranch
 from .._core._values import decode_result, describe
 from ._xa import XaBranch
 from ..context import OutgoingCalls, TransactionContext, current
-from ..types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Status, UncheckedAbortWarning, Unknown
+from ..types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Status, Unknown
 
 _STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
 _COMPARED_CHARACTERS = 50
@@ -42,8 +39,6 @@ class BaseTransaction:
 
     def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
         self._decision: Decision | None = None
-        self._warning: Any = None
-        """Warns when the transaction is dropped, unless its abort is read before."""
         self._calls, self._vote_timeout, self._session = calls, vote_timeout, session
         self._is_undated = calls.router.xid_clock.must_ask
         """The xid is from before the client's first reply, and can be replaced because no other code has it."""
@@ -100,7 +95,6 @@ class BaseTransaction:
     @property
     def decision(self) -> Decision | None:
         """The outcome, once it is known."""
-        self._cancel_warning()
         return self._decision
 
     @decision.setter
@@ -111,13 +105,7 @@ class BaseTransaction:
         if self._own:
             self._own.may_have_branches = True
 
-    def _cancel_warning(self) -> None:
-        if self._warning is not None:
-            self._warning.detach()
-
     def _enter_block(self) -> None:
-        caller = sys._getframe(2)
-        self._place = (caller.f_code.co_filename, caller.f_lineno)
         self._blocks.append(OutgoingCalls(self.call))
         self._blocks[-1].begin()
 
@@ -227,7 +215,6 @@ class BaseTransaction:
             yield from self._begin_steps("" if key is None else key, timeout)
 
     def _commit_steps(self) -> Steps[Decision]:
-        self._cancel_warning()
         yield from self._date_steps()
         self._hold.begin_commit()
         try:
@@ -395,10 +382,9 @@ class BaseTransaction:
         """The end of a `with` block. After a commit without an answer, nothing may be changed."""
         if self._decision is None and not self._is_commit_sent:
             if error is None:
-                if not (outcome := (yield from self._finish_steps())):
-                    text = f"transaction {self._hold.xid} was aborted ({outcome.reason!r}), and its `decision` was never read"
-                    warning = (f"{text}: use `client.atomic()`, which raises", UncheckedAbortWarning, *self._place)
-                    self._warning = weakref.finalize(self, warnings.warn_explicit, *warning)
+                yield from self._finish_steps()
+                # Nothing else would tell the code behind the block of an abort.
+                yield from self._require_commit_steps()
             else:
                 # The application's error matters more than an unreachable cluster.
                 with contextlib.suppress(Refused, Unknown, OSError):

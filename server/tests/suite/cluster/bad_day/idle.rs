@@ -83,7 +83,7 @@ async fn a_branch_that_ends_at_its_first_sight_is_not_logged_as_in_doubt() {
         .batch_execute("DELETE FROM account")
         .await
         .unwrap();
-    ended.commit().await.unwrap();
+    _ = ended.commit().await.unwrap();
     cluster.wait_for_state(ended.xid(), verdict_client::State::Ended).await;
     // As if a listing had been read just before the application ended the branch.
     prepare_in_postgres(&cluster, &server, ended.xid(), 3).await;

@@ -24,5 +24,5 @@ pub(crate) async fn transfer(arguments: &[String]) {
     from.connection().await.unwrap().execute(debit, &[]).await.unwrap();
     let credit = "UPDATE accounts SET balance = balance + 1 WHERE id = 1";
     to.connection().await.unwrap().query_drop(credit).await.unwrap();
-    transfer.commit().await.unwrap();
+    _ = transfer.commit().await.unwrap();
 }

@@ -19,6 +19,8 @@ final class Applier<E extends Exception> {
             "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see docs/outbox.md#blocked-messages";
     /** With the pools of verdict-jta, its value changes when the transaction writes to another resource. */
     private static final String OTHER_WORK = "dev.verdict.other-work";
+    /** A read of it flushes the transaction's JPA entities, and is "true" if they had changes. */
+    private static final String FLUSH = "dev.verdict.flush";
     private static final int MYSQL_NO_SAVEPOINT = 1305;
     private static final Set<String> POSTGRES_NO_SAVEPOINT = Set.of("3B001", "25P01");
 
@@ -142,6 +144,8 @@ final class Applier<E extends Exception> {
 
     /** If the handler refuses the event, undoes what it has changed and returns the reason. */
     private Optional<String> runHandler(Event event, Mark mark) throws SQLException, E {
+        // A refusal would also undo earlier changes that the handler's queries have flushed.
+        flushEntities();
         // As SQL, because drivers refuse setSavepoint in an XA branch.
         tables.db.execute("SAVEPOINT verdict_inbox");
         mark.set();
@@ -149,6 +153,11 @@ final class Applier<E extends Exception> {
         try {
             handler.apply(tables.db.connection, event);
         } catch (Refusal refusal) {
+            // The savepoint does not reset entities, so their changes would be written with the parked event.
+            if (flushEntities()) {
+                throw new SQLException(event + " cannot be parked, because its handler has changed entities: roll "
+                        + "back, and refuse before such changes", "25000", refusal);
+            }
             if (!Objects.equals(otherWork, tables.db.connection.getClientInfo(OTHER_WORK))) {
                 throw new SQLException(event + " cannot be parked, because its handler has written to another "
                         + "resource: roll back, and refuse before such work", "25000", refusal);
@@ -161,6 +170,10 @@ final class Applier<E extends Exception> {
         endSavepoint("RELEASE", event);
         accepted.increment();
         return Optional.empty();
+    }
+
+    private boolean flushEntities() throws SQLException {
+        return Boolean.parseBoolean(tables.db.connection.getClientInfo(FLUSH));
     }
 
     private void endSavepoint(String verb, Event event) throws SQLException {

@@ -46,7 +46,8 @@ public final class BranchTable implements Participant {
     private record Call(Request request, Stamp stamp, BranchId id, BranchCall branch, boolean retriable, long voteByMs,
             BiFunction<Row, Boolean, Plan> rule) {
         Call(Request request, Stamp stamp, BranchId id, BranchCall branch, boolean retriable, long voteByMs) {
-            this(request, stamp, id, branch, retriable, voteByMs, (row, expired) -> Rules.plan(request, row, expired));
+            this(request, stamp, id, branch, retriable, voteByMs,
+                    (row, expired) -> Rules.plan(request, Rules.requireOwner(row, branch.resource()), expired));
         }
 
         boolean canRefuse() {

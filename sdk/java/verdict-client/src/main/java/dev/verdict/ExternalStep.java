@@ -174,10 +174,20 @@ public final class ExternalStep implements Participant {
     @Override
     public SettleResponse rollback(SettleRequest request) throws Exception {
         SettleResponse reply = answer(settlement(Request.ROLLBACK, request), () -> table.rollback(request));
-        Row row = hasUndo ? null : table.recordOnce(request.getStamp(), request.getBranch(), null, false);
-        // With this reason the cluster shows that the step is not undone.
-        return row == null || row.state() != State.UNDONE ? reply
-                : reply.toBuilder().setReason(Refusal.makeReason("VERDICT_NO_UNDO", "", false)).build();
+        if (reply.hasReason()) {
+            return reply;
+        }
+        Row row = table.recordOnce(request.getStamp(), request.getBranch(), null, false);
+        if (row == null || row.state() != State.UNDONE) {
+            // The cluster then repeats the undo if it knows that the step is done.
+            return withReason(reply, "VERDICT_NO_RECORD");
+        }
+        // The cluster then shows that the step is not undone.
+        return hasUndo ? reply : withReason(reply, "VERDICT_NO_UNDO");
+    }
+
+    private static SettleResponse withReason(SettleResponse reply, String text) {
+        return reply.toBuilder().setReason(Refusal.makeReason(text, "", false)).build();
     }
 
     private static Call settlement(Request kind, SettleRequest request) {

@@ -38,8 +38,16 @@ final class Rules {
 
     enum Work { NONE, RESERVE, CONFIRM, CANCEL }
 
-    /** What is recorded about a branch. {@code refusal} may be null. */
-    record Row(State state, ByteString payload, Reason refusal, ByteString result) {
+    /**
+     * What is recorded about a branch. {@code refusal} may be null.
+     *
+     * @param owner the resource that has prepared the branch. Null in other states, and in rows up to release 0.1.5
+     */
+    record Row(State state, ByteString payload, Reason refusal, ByteString result, String owner) {
+        Row(State state, ByteString payload, Reason refusal, ByteString result) {
+            this(state, payload, refusal, result, null);
+        }
+
         Row(State state) {
             this(state, ByteString.EMPTY, null, ByteString.EMPTY);
         }
@@ -71,6 +79,15 @@ final class Rules {
             case COMMIT_ONE_PHASE, FENCE -> commitOnePhase(row, expired, request == Request.FENCE);
             case FENCE_BY_HAND -> fenceByHand(row);
         };
+    }
+
+    /** Resources that share a table list each other's branches, and would end them with the wrong functions. */
+    static Row requireOwner(Row row, String resource) {
+        if (row.owner() != null && !row.owner().equals(resource)) {
+            throw new IllegalStateException("the branch belongs to " + row.owner() + ", which shares this table:"
+                    + " only a process that serves " + row.owner() + " can end it");
+        }
+        return row;
     }
 
     private static Plan prepare(Row row, boolean expired) {
@@ -142,7 +159,8 @@ final class Rules {
         }
         // Outside of a saga every branch waits for its outcome.
         State state = isFinal && branch.isStep() ? State.DONE : State.PREPARED;
-        Row row = new Row(state, branch.payload().data, null, result);
+        Row row = new Row(state, branch.payload().data, null, result,
+                state == State.PREPARED ? branch.resource() : null);
         return new Plan(Work.NONE, row, output(row));
     }
 

@@ -102,7 +102,9 @@ abstract class Store {
         String text = row.getString(3);
         String code = Objects.requireNonNullElse(row.getString(4), "");
         Reason refusal = text == null ? null : Refusal.makeReason(text, code, row.getBoolean(5));
-        return new Row(Rules.State.values()[state], readBytes(row, 2), refusal, readBytes(row, 6));
+        // A prepared branch has no refusal, so its owner needs no column of its own.
+        String owner = state == Rules.State.PREPARED.ordinal() ? row.getString(4) : null;
+        return new Row(Rules.State.values()[state], readBytes(row, 2), refusal, readBytes(row, 6), owner);
     }
 
     private static ByteString readBytes(ResultSet row, int column) throws SQLException {
@@ -132,7 +134,7 @@ abstract class Store {
         db.execute("UPDATE " + branches + " SET state = ?, payload = ?, reason = ?, source_code = ?, retryable = ?,"
                 + " keep_until_ms = ?, result = ? WHERE xid = ? AND number = ?",
                 row.state().ordinal(), row.payload(), refusal == null ? null : refusal.getText(),
-                refusal == null ? null : refusal.getSourceCode(), refusal == null ? null : refusal.getRetryable(),
+                refusal == null ? row.owner() : refusal.getSourceCode(), refusal == null ? null : refusal.getRetryable(),
                 keepUntilMs, row.result(), id.getXid(), Integer.toUnsignedLong(id.getNumber()));
     }
 

@@ -131,6 +131,21 @@ class BranchTableTest {
         }
     }
 
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
+    void aResourceEndsNoBranchOfAnotherOneInItsTable(DatabaseServer server) throws Exception {
+        DataSource source = newSchema(server);
+        BranchTable table = BranchTable.open(source, new Work());
+        PrepareRequest seat = prepare(Xids.next(), "7").toBuilder().setResource("seats").build();
+        table.prepare(seat);
+        SettleRequest foreign = settle(seat.getBranch(), 0).toBuilder().setResource("wallet").build();
+        assertThrows(IllegalStateException.class, () -> table.commit(foreign));
+        assertThrows(IllegalStateException.class, () -> table.rollback(foreign));
+        assertEquals("reserved", run(source, "SELECT state FROM work"));
+        table.commit(foreign.toBuilder().setResource("seats").build());
+        assertEquals("confirmed", run(source, "SELECT state FROM work"));
+    }
+
     @Test
     void durableStorageReplacesTwoSettings() throws Exception {
         try (DatabaseServer server = DatabaseServer.postgres("fsync=off", "full_page_writes=off")) {
@@ -173,9 +188,10 @@ class BranchTableTest {
         PrepareRequest declined = charge.toBuilder().setBranch(Recorder.id(xid, 6)).clearPayload().build();
         for (int repeat = 0; repeat < 2; repeat++) {
             assertEquals(Settlement.DONE, restarted.rollback(settle(charge.getBranch(), 0)).getSettlement());
+            assertEquals("", restarted.rollback(settle(charge.getBranch(), 0)).getReason().getText());
             assertEquals(OnePhaseResponse.Conclusion.COMMITTED,
                     restarted.commitOnePhase(pivot.toBuilder().setFence(true).build()).getConclusion());
-            restarted.rollback(settle(late.getBranch(), 0));
+            assertEquals("VERDICT_NO_RECORD", restarted.rollback(settle(late.getBranch(), 0)).getReason().getText());
             assertEquals(Vote.REFUSED, restarted.prepare(late).getVote());
             assertEquals("DECLINED", restarted.prepare(declined).getReason().getSourceCode());
         }

@@ -22,6 +22,7 @@ import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentSkipListMap;
+import java.util.function.BooleanSupplier;
 import java.util.regex.Pattern;
 import javax.sql.ConnectionEventListener;
 import javax.sql.StatementEventListener;
@@ -240,6 +241,13 @@ final class DatabaseSession implements XAConnection, WatchedSession {
     long countOtherWork() {
         JtaTransaction own = transaction;
         return own == null ? 0 : own.countWorkBeside(resource);
+    }
+
+    /** Returns whether entities had changes. Only the starter knows them. */
+    boolean flushEntities() {
+        JtaTransaction own = transaction;
+        return own != null && own.values.get(SessionConnection.FLUSH) instanceof BooleanSupplier flush
+                && flush.getAsBoolean();
     }
 
     /** Whether this thread can send a statement in the branch without waiting for another thread's. */

@@ -22,6 +22,8 @@ import java.util.stream.Collectors;
 final class SessionConnection {
     /** A key for {@code getClientInfo}, which passes through the pool. See {@link DatabaseSession#isLocal}. */
     static final String MAKE_LOCAL = "dev.verdict.local";
+    /** Another such key, for the inbox. See {@link DatabaseSession#flushEntities}. */
+    static final String FLUSH = "dev.verdict.flush";
     /** The pool also resets a connection that it is about to drop, and would log each failure. */
     private static final Set<String> RESET_CALLS =
             Set.of("setAutoCommit", "setTransactionIsolation", "setReadOnly", "getWarnings");
@@ -92,6 +94,9 @@ final class SessionConnection {
         // The inbox asks for it around a handler.
         if (key.equals("dev.verdict.other-work")) {
             return Long.toString(session.countOtherWork());
+        }
+        if (key.equals(FLUSH)) {
+            return Boolean.toString(session.flushEntities());
         }
         if (key.equals(MAKE_LOCAL)) {
             session.isLocal = true;

@@ -9,6 +9,8 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 
 /** What Spring keeps of JPA in this thread. Classes are compared by name, because an application need not have them. */
 final class BoundEntityManagers {
+    /** Under this key of a transaction, the inbox finds {@link #flush}. */
+    static final String FLUSH = "dev.verdict.flush";
     private static final String HOLDER = "org.springframework.orm.jpa.EntityManagerHolder";
     private static final String SYNCHRONIZATION = "org.springframework.orm.jpa.EntityManagerFactoryUtils$";
 
@@ -21,6 +23,13 @@ final class BoundEntityManagers {
         holders.values().removeIf(each -> !each.getClass().getName().equals(HOLDER) || OpenInView.isEmpty(each));
         holders.keySet().removeIf(factory -> Libraries.HAS_HIBERNATE && Sessions.isLocal(factory));
         return holders;
+    }
+
+    /** Returns whether entities had changes. */
+    static boolean flush() {
+        List<Object> changed = holders().values().stream().filter(Sessions::hasChanges).toList();
+        Sessions.flush(changed);
+        return !changed.isEmpty();
     }
 
     static boolean canServeListeners() {

@@ -107,6 +107,10 @@ final class Sessions {
         of(holders).forEach(SessionImplementor::joinTransaction);
     }
 
+    static void flush(Collection<Object> holders) {
+        of(holders).forEach(SessionImplementor::flush);
+    }
+
     static boolean isJoined(Object holder) {
         return of(List.of(holder)).stream().anyMatch(session -> session.getTransactionCoordinator().isJoined());
     }

@@ -14,6 +14,7 @@ import java.sql.Connection;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import org.springframework.transaction.InvalidIsolationLevelException;
 import org.springframework.transaction.NestedTransactionNotSupportedException;
@@ -129,6 +130,10 @@ class SpringTransactionManager extends JtaTransactionManager {
         call.begun = manager.getTransaction();
         call.entityManagers.begin(definition);
         call.listenerSessions.hide();
+        if (Libraries.HAS_HIBERNATE) {
+            manager.synchronizationRegistry().putResource(BoundEntityManagers.FLUSH,
+                    (BooleanSupplier) BoundEntityManagers::flush);
+        }
         if (!isPlain && Libraries.HAS_HIBERNATE) {
             call.tenants = JtaTenants.enterTransaction();
         }
