@@ -94,7 +94,9 @@ class Databases(BranchTest):
 
     def test_a_resource_ends_no_branch_of_another_one_in_its_table(self) -> None:
         folder = self.enterContext(tempfile.TemporaryDirectory())
-        for url in (self.postgres.url, self.mariadb.url, f"{folder}/together.db"):
+        self.mariadb.sql("CREATE DATABASE together")
+        postgres, mariadb = self.postgres.url.replace("/bank", "/shop"), self.mariadb.url.replace("/shop", "/together")
+        for url in (postgres, mariadb, f"{folder}/together.db"):
             ended: list[verdict.Branch] = []
             table = verdict.BranchTable(url, nothing, *[lambda _, branch, ended=ended: ended.append(branch)] * 2)
             self.addCleanup(table.close)

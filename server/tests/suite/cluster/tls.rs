@@ -185,12 +185,15 @@ async fn a_participants_port_accepts_only_nodes() {
     let shop = Shop::open_at(free_addresses(1)).await;
     let seats = shop.create("participant", "seats");
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = format!("https://{}", listener.local_addr().unwrap()).parse().unwrap();
+    let address =
+        tonic::transport::Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
     for (role, owner) in [("client", "checkout"), ("participant", "wallet"), ("node", "7")] {
         let caller = verdict_client::Connector::from(shop.create(role, owner));
-        let accept = async { seats.accept(listener.accept().await.unwrap().0).await };
-        let (accepted, _connection) = tokio::join!(accept, caller.open(&address, "seats"));
-        let refusal = accepted.err().map(|error| error.to_string());
+        let channel = caller.connect(&address, verdict_client::Server::Participant("seats"));
+        let mut client = verdict_proto::v1::participant_client::ParticipantClient::new(channel);
+        let call = tokio::spawn(async move { client.recover(verdict_proto::v1::RecoverRequest::default()).await });
+        let refusal = seats.accept(listener.accept().await.unwrap().0).await.err().map(|error| error.to_string());
+        call.abort();
         assert_eq!(
             refusal.as_ref().map(|text| text.contains("only nodes")),
             (role != "node").then_some(true),

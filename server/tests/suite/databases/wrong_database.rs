@@ -145,9 +145,9 @@ async fn the_case_of_a_name_counts_where_it_counts_for_the_server() {
 async fn the_name_of_a_participant_is_refused_unless_it_serves_the_agent() {
     let server = PostgresServer::start(PREPARES).await;
     server.database("bank").await;
-    let cluster = Cluster::start_with_config("[resources]\nledger = 'stream'").await;
+    let cluster = start_cluster(&server.dsn_file("bank")).await;
     let (verdict, connections) = (cluster.client(), pool(&server.dsn(APP, "bank"), 1).unwrap());
-    let error = with_causes(&Postgres::open(&verdict, name("ledger"), connections.clone()).await.unwrap_err());
-    assert!(error.contains("ledger is not a database"), "{error}");
-    Postgres::open_with_own_agent(&verdict, name("ledger"), connections).await.unwrap();
+    let error = with_causes(&Postgres::open(&verdict, name("seats"), connections.clone()).await.unwrap_err());
+    assert!(error.contains("seats is not a database"), "{error}");
+    Postgres::open_with_own_agent(&verdict, name("seats"), connections).await.unwrap();
 }

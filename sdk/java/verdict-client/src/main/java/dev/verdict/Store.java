@@ -134,7 +134,8 @@ abstract class Store {
         db.execute("UPDATE " + branches + " SET state = ?, payload = ?, reason = ?, source_code = ?, retryable = ?,"
                 + " keep_until_ms = ?, result = ? WHERE xid = ? AND number = ?",
                 row.state().ordinal(), row.payload(), refusal == null ? null : refusal.getText(),
-                refusal == null ? row.owner() : refusal.getSourceCode(), refusal == null ? null : refusal.getRetryable(),
+                refusal == null ? row.owner() : refusal.getSourceCode(),
+                refusal == null ? null : refusal.getRetryable(),
                 keepUntilMs, row.result(), id.getXid(), Integer.toUnsignedLong(id.getNumber()));
     }
 
