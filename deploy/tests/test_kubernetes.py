@@ -260,7 +260,7 @@ class Updates(unittest.TestCase):
         before = release.settle()
         release.upgrade("restore.path=,members.last=6")
         self.assertEqual(release.settle()[4], before[4])
-        self.assertNotIn("initContainers", release.pods()[5]["spec"])
+        self.assertEqual([each["name"] for each in release.pods()[5]["spec"]["initContainers"]], ["bootstrap"])
         release.upgrade("backup.folder=second")
         kept = plane.call("GET", path)["metadata"]
         self.assertEqual((kept["uid"], kept.get("deletionTimestamp")), (claim["uid"], None))

@@ -166,6 +166,22 @@ impl NatsBroker {
         Ok((sequence, LastMessage { position: last.position, id: last.event.id }))
     }
 
+    /// Another outbox may have taken the number of a message, so that NATS has refused it and accepted the next one.
+    /// `sequence` is the number of the last.
+    async fn check_stored(&self, sequence: u64, last: LastMessage, stored: &[Message]) -> Result<(), PublishError> {
+        for (earlier, own) in (1..sequence).rev().zip(stored.iter().rev().skip(1)) {
+            match self.stream.get_raw_message(earlier).await {
+                Ok(found) => {
+                    last.require_own(&Message::try_from(&found).map_err(|error| unconfirmed(error.into()))?, own)?
+                }
+                // It has expired.
+                Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => {}
+                Err(error) => return Err(unconfirmed(error.into())),
+            }
+        }
+        Ok(())
+    }
+
     /// The driver reconnects with the password that it has. It is kept if no listed server answers, since it knows the other
     /// servers of the cluster.
     async fn reconnect_if_needed(&mut self) -> Result<(), Error> {
@@ -286,6 +302,7 @@ impl Broker for NatsBroker {
             None => self.read_last().await.map_err(unconfirmed)?,
         };
         let stored = last.count_stored(messages)?;
+        self.check_stored(sequence, last, &messages[..stored]).await?;
         self.send(&messages[stored..], sequence).await.map_err(|error| error.after(stored))?;
         let last = messages.last().map_or(last, |last| LastMessage { position: last.position, id: last.event.id });
         let sequence = sequence + (messages.len() - stored) as u64;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use redis::{
     AsyncCommands as _, ErrorKind, RedisError, Value,
     aio::MultiplexedConnection,
-    streams::{StreamId, StreamInfoStreamReply},
+    streams::{StreamId, StreamInfoStreamReply, StreamRangeReply},
 };
 
 use crate::{
@@ -120,6 +120,7 @@ impl RedisBroker {
         for (topic, last) in &self.last {
             let of_topic: Vec<_> = messages.iter().filter(|message| message.event.topic == *topic).cloned().collect();
             let stored = last.count_stored(&of_topic)?;
+            check_stored(connection, &self.stream(topic), *last, &of_topic[..stored]).await?;
             new.extend(of_topic.into_iter().skip(stored));
         }
         if !new.is_empty() {
@@ -156,7 +157,7 @@ impl RedisBroker {
             transaction.exists(stream);
         }
         for message in new {
-            let id = format!("{}-{}", message.position / 1000, message.position % 1000);
+            let id = entry_id(message.position);
             let add = transaction.cmd("XADD").arg(self.stream(&message.event.topic)).arg(id);
             for (name, value) in to_headers(message) {
                 add.arg(name).arg(value);
@@ -179,6 +180,27 @@ fn classify(error: Error) -> PublishError {
     } else {
         PublishError::failed(0, error)
     }
+}
+
+/// Redis does not stop a transaction at an entry that it refuses. So the last message does not prove the earlier ones.
+async fn check_stored(
+    connection: &mut MultiplexedConnection,
+    stream: &str,
+    last: LastMessage,
+    stored: &[Message],
+) -> Result<(), PublishError> {
+    let [first, .., _] = stored else { return Ok(()) };
+    let range = connection.xrange(stream, entry_id(first.position), entry_id(last.position)).await;
+    let range: StreamRangeReply = range.map_err(|error| PublishError::failed(0, error))?;
+    range
+        .ids
+        .iter()
+        .filter_map(|entry| Message::try_from(entry).ok())
+        .try_for_each(|found| last.require_own(&found, first))
+}
+
+fn entry_id(position: i64) -> String {
+    format!("{}-{}", position / 1000, position % 1000)
 }
 
 /// The last message that a stream has had. Its id is unknown if it was trimmed.

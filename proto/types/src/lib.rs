@@ -20,6 +20,7 @@ mod server;
 mod shorten;
 mod step;
 mod transaction;
+mod url_secrets;
 mod vocabulary;
 
 pub use caller::{Caller, Role};
@@ -33,4 +34,5 @@ pub use saga::{RetryPolicy, StepContext, StepKind, StepOutput, StepResult};
 pub use server::{ServerMark, Survival};
 pub use shorten::shorten;
 pub use transaction::{AuditRecord, EndedTransaction, OperatorNote, Resolution, State};
+pub use url_secrets::without_url_secrets;
 pub use vocabulary::{Conclusion, LogTime, Outcome, Reason, ReasonCode, Settlement, Vote};

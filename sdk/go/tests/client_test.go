@@ -136,7 +136,7 @@ func TestBadInputGetsAnError(t *testing.T) {
 		"nil)":                verdict.Results{1: []byte("1")}.Decode(1, nil),
 		"participant is nil":  second(s.Client.NewServer(ctx, nil)),
 		"needs a Do":          second(s.Client.NewServer(ctx, verdict.BranchTable[int, int, int]{})),
-		"own database":        second(s.Client.NewServer(ctx, wallet(s.shopBook), twin)),
+		"different names":     second(s.Client.NewServer(ctx, twin, twin)),
 		"twin":                must(s.Client.NewServer(ctx, twin)).Attach(ctx),
 	} {
 		fails[error](t, err, part)

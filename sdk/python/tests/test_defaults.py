@@ -3,10 +3,13 @@
 Usage: python test_defaults.py PATH_OF_THE_VERDICT_BINARY
 """
 
+import asyncio
 import contextlib
+import functools
 import os
 import socket
 import subprocess
+import sys
 import tempfile
 import unittest
 import uuid
@@ -32,6 +35,22 @@ from verdict.types import new_xid
 REMOTE = "192.0.2.1:7401"
 # It is no loopback address, but a connection to it stays on this machine.
 NOT_LOOPBACK = "0.0.0.0"
+# Django can be configured only once.
+libraries_of = functools.cache(all_libraries)
+DIES_AFTER_A_CHARGE = """import os, sys, time, verdict
+step = verdict.ExternalStep(sys.argv[2], lambda _: os._exit(9), print)
+verdict.Participants(verdict.Client([sys.argv[1]]), {"payments": step}).attach()
+time.sleep(60)"""
+
+
+def saga_with_a_charge(client: verdict.Client) -> verdict.Saga:
+    saga = client.saga("order 7")
+    saga.step("payments", 850)
+    return saga
+
+
+def show(node: Node, xid: uuid.UUID) -> bytes:
+    return subprocess.run([BINARY, "tx", "show", str(xid), "--node", node.address], capture_output=True).stdout
 
 
 def nothing(*_: object) -> None:
@@ -69,7 +88,7 @@ class Databases(BranchTest):
         def connect() -> Any:
             return mysql.connector.connect(**self.mariadb.login, ssl_disabled=True, collation="utf8mb4_general_ci")
 
-        libraries = [*all_libraries(self.postgres, self.mariadb), Library("Connector/Python", self.mariadb, connect)]
+        libraries = [*libraries_of(self.postgres, self.mariadb), Library("Connector/Python", self.mariadb, connect)]
         self.addCleanup(django.db.connections.close_all)
         for_each(self, libraries, scenario)
         for autocommit in (False, True):
@@ -80,6 +99,69 @@ class Databases(BranchTest):
                 verdict.Outbox().add(db, "topic", key="k", payload={})
                 db.commit()
         self.assertEqual(self.mariadb.state(), (100, 2))
+
+    def test_a_caught_error_of_a_handler_leaves_nothing_and_version_0_is_parked(self) -> None:
+        def scenario(library: Library) -> Iterator[Any]:
+            def fail(*_: object) -> None:
+                library.add(-5)
+                raise KeyError
+
+            async def fail_later(*_: object) -> None:
+                await library.add(-5)
+                raise KeyError
+
+            def catch() -> Iterator[Any]:
+                with self.assertRaises(KeyError):
+                    yield inbox.apply(library.db, event, order, fail_later if library.is_async else fail)
+
+            def deliver(event: verdict.Event, expected: verdict.Applied) -> Iterator[Any]:
+                accept = (lambda *_: asyncio.sleep(0)) if library.is_async else nothing
+                self.assertIs((yield inbox.apply(library.db, event, order, accept)), expected)
+
+            for order in verdict.Order:
+                inbox = (verdict.AsyncInbox if library.is_async else verdict.Inbox)(str(uuid.uuid4()))
+                event = new_event(version=1)
+                yield from library.locally(catch())
+                yield from library.locally(deliver(event, verdict.Applied.NOW))
+            yield from library.locally(deliver(new_event("new", version=0), verdict.Applied.PARKED))
+            self.assertEqual(library.server.state(), (100, 0))
+
+        for server in (self.postgres, self.mariadb):
+            self.addCleanup(server.sql, "DELETE FROM verdict_inbox")
+        self.addCleanup(django.db.connections.close_all)
+        for_each(self, libraries_of(self.postgres, self.mariadb), scenario)
+
+    def test_errors_of_a_step_and_of_a_connection_string_show_no_secret(self) -> None:
+        def fail(*_: object) -> None:
+            raise OSError("401 for url: https://pay.example/charges?key=s3cret")
+
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        with Node({"payments": "stream"}, binary=BINARY) as node, node.client() as client:
+            table = self.enterContext(contextlib.closing(verdict.BranchTable(f"{folder}/t.db", fail, nothing, nothing)))
+            with verdict.Participants(client, {"payments": table}) as participants:
+                participants.attach()
+                order = client.transaction(vote_timeout=2)
+                order.add("payments", "7")
+                self.assertRegex(order.commit().reason, "pay.example/charges.…(?!.*s3cret)")
+        with self.assertRaises(ValueError) as raised:
+            verdict.BranchTable("postgres://app:s3cret%@127.0.0.1:1/shop", nothing, nothing, nothing)
+        self.assertNotIn("s3cret", str(raised.exception))
+
+    def test_a_step_whose_record_has_ended_with_its_process_may_have_happened(self) -> None:
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        with Node({"payments": "stream"}, binary=BINARY) as node, node.client() as client:
+            dying = subprocess.Popen([sys.executable, "-c", DIES_AFTER_A_CHARGE, node.address, f"{folder}/first.db"])
+            self.addCleanup(dying.kill)
+            handle = saga_with_a_charge(client).start()
+            self.assertEqual(dying.wait(30), 9)
+            wait_for("the stream has ended", lambda: b"no participant is attached" in show(node, handle.xid))
+            handle.cancel()
+            step = self.enterContext(contextlib.closing(verdict.ExternalStep(f"{folder}/second.db", nothing, nothing)))
+            with verdict.Participants(client, {"payments": step}) as participants:
+                participants.attach()
+                self.assertEqual(handle.wait(timeout=30).state, "ENDED")
+                self.assertIn(b"may have happened", show(node, handle.xid))
+                self.assertFalse(saga_with_a_charge(client).run().decision, "the card is not charged again")
 
     def test_false_refuses_a_branch(self) -> None:
         def reserve(db: Any, _: verdict.Branch) -> bool:
@@ -126,10 +208,7 @@ class Databases(BranchTest):
                 wait_for("the card is charged", lambda: 1 in handle.status().results)
             with serve("second.db"):
                 handle.cancel()
-                show = [BINARY, "tx", "show", str(handle.xid), "--node", node.address]
-                wait_for(
-                    "the undo fails", lambda: b"no record of it" in subprocess.run(show, capture_output=True).stdout
-                )
+                wait_for("the undo fails", lambda: b"no record of it" in show(node, handle.xid))
             with serve("first.db"):
                 self.assertEqual((handle.wait(timeout=30).state, refunds), ("ENDED", ["charged"]))
 

@@ -232,6 +232,7 @@ pub(crate) fn check_address(address: &str, has_tls: bool, allow_plaintext: bool)
         return Ok(());
     }
     let host = parse_endpoint(address).map_err(|_| {
+        let address = verdict_protocol::without_url_secrets(address);
         format!(
             "{address:?} is no address: write http://host:port for gRPC, http+json://host:port/path for JSON (https with TLS), \
              stream if the participant connects to the cluster, database, xa, web, signal or timer"

@@ -68,5 +68,5 @@ pub use verdict_types::{
     AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, IdError,
     Instance, Key, LogTime, OperatorNote, Outcome, Reason, ReasonCode, Resolution, ResourceName, RetryPolicy, Role,
     SessionName, SessionRef, Settlement, State, StepContext, StepKind, StepOutput, StepResult, TenantName, Vote, Xid,
-    shorten,
+    shorten, without_url_secrets,
 };

@@ -96,7 +96,7 @@ impl Inbox {
         database.require_transaction().await?;
         let database = &mut database;
         let key = message.event.key.as_str();
-        if let (Order::Version, Some(version)) = (order, message.event.version) {
+        if let (Order::Version, Some(version)) = (order, message.event.version.filter(|version| *version >= 1)) {
             return self.apply_version(database, message, version, &mut handler).await;
         }
         if order == Order::Arrival {
@@ -109,7 +109,7 @@ impl Inbox {
             return Ok(self.count_repeat());
         }
         let applied = if order == Order::Version {
-            self.park(database, message, Order::Any, "the message has no version").await?
+            self.park(database, message, Order::Any, "the message has no version of 1 or more").await?
         } else if order == Order::Arrival && self.next_parked(database, key, &FIRST).await?.is_some() {
             self.park(database, message, order, BEHIND).await?
         } else if let Err(reason) = self.run(database, message, Mark::Id, &mut handler).await? {
@@ -173,7 +173,11 @@ impl Inbox {
                 let reason = if is_reserved { format!("refused: {reason}") } else { reason };
                 ("ROLLBACK TO SAVEPOINT verdict_inbox", Err(reason))
             }
-            Err(NotApplied::Failed(error)) => return Err(error),
+            Err(NotApplied::Failed(error)) => {
+                // It fails if the transaction has ended. The handler's error matters more.
+                drop(self.forget(database, message, mark).await);
+                return Err(error);
+            }
         };
         let ended = database.execute(end, Vec::new()).await;
         if ended.is_err() {

@@ -66,6 +66,21 @@ impl Inbox {
         Ok(())
     }
 
+    /// Undoes a handler that has failed, and its mark. The application may go on, and commit.
+    pub(super) async fn forget<D: Database>(
+        &self,
+        database: &mut D,
+        message: &Message,
+        mark: Mark,
+    ) -> Result<(), D::Error> {
+        database.execute("ROLLBACK TO SAVEPOINT verdict_inbox", Vec::new()).await?;
+        if mark == Mark::Id {
+            let delete = "DELETE FROM verdict_inbox WHERE consumer = ? AND id = ?";
+            database.execute(delete, vec![self.consumer(), message.event.id.to_string().into()]).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn unmark_id<D: Database>(&self, database: &mut D, message: &Message) -> Result<(), D::Error> {
         let update = "UPDATE verdict_inbox SET finished = 1 WHERE consumer = ? AND id = ?";
         database.execute(update, vec![self.consumer(), message.event.id.to_string().into()]).await.map(drop)

@@ -52,6 +52,20 @@ impl LastMessage {
             _ => Ok(stored),
         }
     }
+
+    /// `found` is in the broker, at a place among the messages that count as stored. If another outbox has published it, the
+    /// broker has refused one of ours there, although it has taken later ones.
+    #[cfg(any(feature = "nats", feature = "redis"))]
+    pub(crate) fn require_own(self, found: &Message, own: &Message) -> Result<(), PublishError> {
+        if found.source == own.source {
+            return Ok(());
+        }
+        tracing::error!(
+            other = %found.source,
+            "another outbox publishes to the same stream, so events are repeated and lose their order: give each relay its own `name`"
+        );
+        Err(PublishError::PositionTaken { last: self.position })
+    }
 }
 
 #[derive(Debug, Error)]

@@ -184,3 +184,39 @@ mod nats {
         }
     }
 }
+
+#[cfg(all(feature = "nats", feature = "redis"))]
+mod shared_names {
+    use verdict_outbox::relay::{Broker, Connect, PublishError};
+    use verdict_testkit::broker_server::{Broker as Kind, BrokerServer};
+
+    use super::*;
+    use crate::common::brokers::{TestBroker as _, TestNats};
+
+    /// The other outbox takes the place of the batch's first event, so the broker stores only the later ones.
+    async fn assert_a_refused_event_does_not_count_as_stored(broker: impl Connect<Connection: Broker>) {
+        let message = |source, position| Message {
+            event: Event::new("trip.booked", "trip 7", ""),
+            written_at: std::time::SystemTime::now(),
+            source: uuid::Uuid::from_u128(source),
+            position,
+        };
+        let mut own = broker.connect(0).await.unwrap();
+        own.publish(&[message(1, 1)]).await.unwrap();
+        broker.connect(0).await.unwrap().publish(&[message(2, 2)]).await.unwrap();
+        let batch = [message(1, 2), message(1, 3), message(1, 4)];
+        own.publish(&batch).await.unwrap_err();
+        let repeat = own.publish(&batch).await;
+        assert!(matches!(repeat, Err(PublishError::PositionTaken { last: 4 })), "{repeat:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs NATS and Redis"]
+    async fn two_outboxes_with_one_name_lose_no_event() {
+        let nats = TestNats(BrokerServer::start(Kind::Nats).await);
+        assert_a_refused_event_does_not_count_as_stored(nats.connect()).await;
+        let redis = BrokerServer::start(Kind::Redis).await;
+        let redis = verdict_outbox::redis::Redis::new(&redis.url(), "shop").unwrap();
+        assert_a_refused_event_does_not_count_as_stored(redis).await;
+    }
+}

@@ -211,6 +211,19 @@ async fn run<D: Database>(database: &mut D, statements: &[&str]) -> Result<(), D
 macro_rules! check_blocked {
     ($connection:expr, $commit:expr) => {{
         run(&mut $connection, &["CREATE TABLE debit (n BIGINT)"]).await.unwrap();
+        for order in [Order::Any, Order::Arrival, Order::Version] {
+            let (inbox, message) = (Inbox::new(format!("caught {order:?}"), WINDOW), version(1));
+            run(&mut $connection, &["BEGIN"]).await.unwrap();
+            let fail = inbox
+                .apply($connection, &message, order, async |database, _| Ok(run(database, &[DEBIT, "FAIL"]).await?));
+            fail.await.unwrap_err();
+            run(&mut $connection, &["COMMIT", "BEGIN"]).await.unwrap();
+            let debits = Database::query(&mut $connection, "SELECT n FROM debit WHERE n = ?", vec![1.into()]).await;
+            assert!(debits.unwrap().is_empty(), "a program that goes on keeps nothing of a failed handler");
+            assert_eq!(inbox.apply($connection, &message, order, accept).await.unwrap(), Applied::Now);
+            assert_eq!(inbox.apply($connection, &version(0), Order::Version, accept).await.unwrap(), Applied::Parked);
+            run(&mut $connection, &["COMMIT"]).await.unwrap();
+        }
         for work in [&[DEBIT, $commit][..], &[DEBIT, $commit, "FAIL"], &["ROLLBACK", DEBIT]] {
             let orders = [Order::Any, Order::Arrival, Order::Version];
             for (order, is_parked) in orders.into_iter().flat_map(|order| [(order, false), (order, true)]) {
@@ -413,7 +426,11 @@ macro_rules! check_autocommit {
             let select = format!("SELECT 1 FROM {table}");
             assert_eq!(Database::query(&mut $connection, &select, Vec::new()).await.unwrap().len(), 0, "{table}");
         }
-        check_refusal!($connection);
+        for expected in [Applied::Now, Applied::Before] {
+            run(&mut $connection, &["BEGIN"]).await.unwrap();
+            assert_eq!(inbox.apply($connection, &message, Order::Any, accept).await.unwrap(), expected);
+            run(&mut $connection, &["COMMIT"]).await.unwrap();
+        }
     }};
 }
 

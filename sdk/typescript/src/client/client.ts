@@ -2,6 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
+import { checkOptions, isPlainObject } from "../core/options.js";
 import { checkText, diagnostic } from "../core/report.js";
 import { DatabaseCheck } from "../db/database-check.js";
 import {
@@ -38,6 +39,8 @@ export interface RetryOptions extends AtomicOptions {
   totalTimeoutMs?: number;
 }
 
+const TRANSACTION_OPTIONS = ["voteTimeoutMs", "session"];
+const ATOMIC_OPTIONS = [...TRANSACTION_OPTIONS, "key", "timeoutMs"];
 const DEFAULT_ATTEMPTS = 10;
 const FIRST_PAUSE_MS = 10;
 const MAX_PAUSE_MS = 1000;
@@ -72,6 +75,11 @@ export class Client {
 
   /** Makes a transaction. Nothing is sent before the first call that needs the cluster. */
   transaction(options: TransactionOptions = {}): Transaction {
+    checkOptions(options, TRANSACTION_OPTIONS);
+    return this.#newTransaction(options);
+  }
+
+  #newTransaction(options: TransactionOptions): Transaction {
     const { holds, xidClock } = this.caller;
     if (!holds.start()) return new Transaction(this, newXid(xidClock.nowMs()), options);
     const xid = markedXid(xidClock.nowMs(), xidRandom(7));
@@ -80,9 +88,10 @@ export class Client {
 
   /** Like `run`, but returns what the function returns, and throws `Aborted` unless the transaction commits. */
   async atomic<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: AtomicOptions = {}): Promise<T> {
+    checkOptions(options, ATOMIC_OPTIONS);
     const { key, timeoutMs } = options;
     if (key === "") throw new Refused("INVALID", "the key is empty, so it would not prevent a second commit");
-    const transaction = key !== undefined || timeoutMs ? await this.beginOnce(key ?? "", options) : this.transaction(options);
+    const transaction = key !== undefined || timeoutMs ? await this.#beginOnce(key ?? "", options) : this.#newTransaction(options);
     let value!: T;
     const decision = await this.#runIn(transaction, async () => void (value = await work(transaction)));
     if (!decision.committed) throw new Aborted(transaction.id, decision);
@@ -95,7 +104,8 @@ export class Client {
    * be safe to repeat.
    */
   async retrying<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: RetryOptions = {}): Promise<T> {
-    const { attempts = DEFAULT_ATTEMPTS, totalTimeoutMs = Infinity } = options;
+    checkOptions(options, [...ATOMIC_OPTIONS, "attempts", "totalTimeoutMs"]);
+    const { attempts = DEFAULT_ATTEMPTS, totalTimeoutMs = Infinity, ...ofAttempt } = options;
     if (!(attempts >= 1) || Math.floor(attempts) !== attempts) {
       throw new RangeError(`attempts must be a whole number of at least 1, not ${attempts}`);
     }
@@ -110,7 +120,7 @@ export class Client {
           // Within the commit, the error of a hook would become an abort.
           await transaction.runHooksBeforeCommit();
           return value;
-        }, { ...options, timeoutMs });
+        }, { ...ofAttempt, timeoutMs });
       } catch (error) {
         const mayRepeat = begun ? begun.mayRepeatAfter(error) : error instanceof Aborted && error.decision.retryable;
         const pauseMs = Math.random() * Math.min(MAX_PAUSE_MS, FIRST_PAUSE_MS * 2 ** attempt);
@@ -147,6 +157,11 @@ export class Client {
    * a key; after a rollback the key is free again. Throws `Existing` if another one works under the key or has committed.
    */
   async beginOnce(key: string, options: TransactionOptions & { timeoutMs?: number } = {}): Promise<Transaction> {
+    checkOptions(options, [...TRANSACTION_OPTIONS, "timeoutMs"]);
+    return this.#beginOnce(key, options);
+  }
+
+  async #beginOnce(key: string, options: AtomicOptions): Promise<Transaction> {
     const first = await this.#begin(key, options);
     const transaction = first.work.own.abort ? await this.#begin(key, options) : first;
     const { abort } = transaction.work.own;
@@ -155,7 +170,7 @@ export class Client {
   }
 
   async #begin(key: string, options: AtomicOptions): Promise<Transaction> {
-    const transaction = this.transaction(options);
+    const transaction = this.#newTransaction(options);
     await transaction.begin(checkText("the key", String(key ?? "")), options.timeoutMs);
     return transaction;
   }
@@ -173,6 +188,8 @@ export class Client {
 
   /** Makes a saga. With a key it runs once: a repeated call gets the outcome of the first one. */
   saga(key = "", options: SagaOptions = {}): Saga {
+    if (isPlainObject(key)) throw new TypeError("the first argument of saga is its key, and the second has the options");
+    checkOptions(options, ["timeLimitMs", "undoAtOnce", "keepAborted"]);
     return new Saga(this, checkText("the key", String(key ?? "")), options);
   }
 

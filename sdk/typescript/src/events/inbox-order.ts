@@ -20,7 +20,7 @@ const ENDED = "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see
 export function* applyEvent(tables: InboxTables, event: Event, order: Order, handle: Handle): Work<Applied> {
   const { key } = event;
   const version = order === "version" ? versionOf(event) : undefined;
-  if (version !== undefined) return yield* applyVersion(tables, event, version, handle);
+  if (version !== undefined && version >= 1n) return yield* applyVersion(tables, event, version, handle);
   if (order === "arrival") yield* tables.lockKey(key);
   yield* tables.requireGrants("id");
   if (!(yield* tables.markId(event))) {
@@ -28,7 +28,7 @@ export function* applyEvent(tables: InboxTables, event: Event, order: Order, han
     return "before";
   }
   let reason: string | undefined;
-  if (order === "version") reason = "the message has no version";
+  if (order === "version") reason = "the message has no version of 1 or more";
   else if (order === "arrival" && (yield* tables.nextParked(key))) reason = BEHIND;
   else reason = yield* runHandler(tables, event, handle, "id");
   yield* tables.finish(event);
@@ -115,6 +115,16 @@ function mark(tables: InboxTables, event: Event, row: MarkedRow): Work<unknown> 
   return row === "key" ? tables.markKey(event.key) : tables.parkAgain(event, BLOCKED);
 }
 
+/** Undoes a handler that has failed, and its mark. The application may go on, and commit. */
+function* forget(tables: InboxTables, event: Event, row: MarkedRow): Work<void> {
+  try {
+    yield* execute(tables.db, "ROLLBACK TO SAVEPOINT verdict_inbox");
+    if (row === "id") yield* execute(tables.db, "DELETE FROM verdict_inbox WHERE consumer = ? AND id = ?", tables.consumer, event.id);
+  } catch {
+    // The transaction has ended. The handler's error matters more.
+  }
+}
+
 /** If the handler refuses the event, undoes what it has changed and returns the reason. */
 function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: MarkedRow): Work<string | undefined> {
   const { db } = tables;
@@ -124,7 +134,10 @@ function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: Mar
   try {
     yield* handle(event);
   } catch (error) {
-    if (!(error instanceof Refusal)) throw error;
+    if (!(error instanceof Refusal)) {
+      yield* forget(tables, event, row);
+      throw error;
+    }
     refusal = [BEHIND, EARLY, BLOCKED].includes(error.text) ? `refused: ${error.text}` : diagnostic(error.text);
   }
   try {

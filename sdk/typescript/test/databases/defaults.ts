@@ -87,6 +87,36 @@ describe("defaults", LIMIT, () => {
     }
   });
 
+  test("a caught error of a handler leaves nothing, and version 0 is parked", async (context) => {
+    const [postgresUrl, mysqlUrl] = [await withOutbox(bankUrl, "caught"), await withOutbox(shopUrl, "caught")];
+    const [postgres, maria] = [new pg.Client(postgresUrl), await mysql.createConnection(mysqlUrl)];
+    await postgres.connect();
+    context.after(() => Promise.all([postgres.end(), maria.end()]));
+    for (const [db, url] of [[postgres, postgresUrl], [maria as unknown as pg.Client, mysqlUrl]] as const) {
+      await db.query("CREATE TABLE debit (n int)");
+      const fail = () => db.query("INSERT INTO debit VALUES (1)").then(() => Promise.reject(new RangeError("no")));
+      for (const order of ["any", "arrival", "version"] as const) {
+        const [inbox, event] = [new Inbox(order), eventOf("k", 1)];
+        await db.query("BEGIN");
+        await assert.rejects(inbox.apply(db, event, order, fail), RangeError);
+        await db.query("COMMIT");
+        await db.query("BEGIN");
+        assert.equal(await inbox.apply(db, event, order, nothing), "now");
+        assert.equal(await inbox.apply(db, eventOf("new", 0), "version", nothing), "parked");
+        await db.query("COMMIT");
+      }
+      assert.deepEqual(await column(url, "SELECT n FROM debit"), []);
+    }
+  });
+
+  test("a misplaced key is refused", async () => {
+    await assert.rejects(client.atomic(nothing, "order 1" as never), /options must be an object/);
+    await assert.rejects(client.atomic(nothing, { idempotencyKey: "order 1" } as never), /no option idempotencyKey, only .*key/);
+    await assert.rejects(client.run(nothing, { key: "order 1" } as never), /no option key/);
+    assert.throws(() => client.transaction(nothing as never), /not a function/);
+    assert.throws(() => client.saga({ key: "order 1" } as never), /first argument/);
+  });
+
   test("a resource ends no branch of another one in its table", async () => {
     const pools = [postgresPool(await createDatabase(bankUrl, "together")), mysqlPool(await createDatabase(shopUrl, "together"))];
     for (const database of [...pools, new Database(join(servers.folder, "together"))]) {

@@ -215,7 +215,7 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
       const results = await apply("version", [third, third, second, first, second, eventOf(ODD)]);
       assert.deepEqual(results, ["parked", "before", "parked", "now", "before", "parked"]);
       assert.deepEqual(handled, [first, second, third]);
-      assert.match(servers.operate(url, "inbox", "parked"), /the message has no version/);
+      assert.match(servers.operate(url, "inbox", "parked"), /the message has no version of 1 or more/);
     });
 
     test("by version: a refusal among the parked holds the key until a redrive, a gap until a skip", async () => {

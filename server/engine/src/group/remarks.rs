@@ -1,6 +1,6 @@
 //! What the leader notes about its calls of saga steps, until an entry takes it into the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use verdict_protocol::{
     BranchId, BranchNumber, Change, ClusterVersion, Ledger, LogTime, Remark, SagaRecord, StepCall, Xid,
@@ -23,6 +23,8 @@ const MAX_RESULT_BYTES: usize = 1_024;
 pub(super) struct Remarks {
     /// Calls without a reply, each with whether it settles its step.
     running: BTreeMap<BranchId, Running>,
+    /// Steps of open sagas that a participant had when its stream ended.
+    interrupted: BTreeSet<BranchId>,
     pending: Vec<(Xid, Remark)>,
     pending_bytes: usize,
     leads_since: LogTime,
@@ -160,6 +162,8 @@ impl Remarks {
 
     fn forget_ended(&mut self, change: &Change) {
         let Change::Ended { xid } = *change else { return };
+        let steps = BranchId { xid, number: 0 }..=BranchId { xid, number: BranchNumber::MAX };
+        self.interrupted.extract_if(steps, |_| true).for_each(drop);
         while let Some(branch) = self.running_of(xid).next().map(|(branch, _)| *branch) {
             self.running.remove(&branch);
         }
@@ -196,6 +200,17 @@ impl Group {
         state.remarks.running_of(xid).for_each(|(branch, running)| record.add(&running.remark(branch.number)));
         unrecorded_results(&state.coordinator, xid).for_each(|remark| record.add(&remark));
         Some(record)
+    }
+
+    pub(crate) fn record_interruption(&self, step: BranchId) {
+        let mut state = self.lock();
+        if state.coordinator.leads() && state.ledger.transaction(step.xid).is_some() {
+            state.remarks.interrupted.insert(step);
+        }
+    }
+
+    pub(crate) fn was_interrupted(&self, step: BranchId) -> bool {
+        self.lock().remarks.interrupted.contains(&step)
     }
 
     /// Call it before the branch's acknowledgement is reported. After a doubt it records nothing, and returns the driver's error.

@@ -96,7 +96,8 @@ impl Contact {
     /// Records the result of a message. `began` is the start of its call; none for a probe.
     pub(super) fn record<T>(&self, reply: Result<T, NotAnswered>, began: Option<Instant>) -> Result<T, Failure> {
         let result = reply.map_err(|error| {
-            let text = shorten(&with_causes(&error), MAX_ERROR_BYTES).into_owned();
+            let text =
+                shorten(&verdict_protocol::without_url_secrets(&with_causes(&error)), MAX_ERROR_BYTES).into_owned();
             if ErrorReply::is_cause_of(&error) { Failure::Replied(text) } else { Failure::Unreached(text) }
         });
         match &result {

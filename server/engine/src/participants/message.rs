@@ -1,11 +1,11 @@
 //! What the leader asks of a participant, and the event that each reply becomes.
 
-use std::{sync::Arc, time::Duration};
+use std::{error::Error as _, sync::Arc, time::Duration};
 
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Stamp, Voted};
 use verdict_protocol::{BranchId, Conclusion, Outcome, Recorded, ResourceName, Settlement, Vote, internal::Event};
 
-use super::contacts::Failure;
+use super::{contacts::Failure, streams::Interrupted};
 use crate::group::Group;
 
 /// The reason with which a participant acknowledges the abort of a step that it has begun, and cannot undo.
@@ -103,7 +103,12 @@ impl Message {
         let branch = self.head().0;
         Ok(match self {
             Self::Prepare(request) => {
-                let Voted { vote, reason, output } = manager.prepare(request).await?;
+                let is_step = request.step.is_some();
+                let Voted { vote, reason, output } = manager.prepare(request).await.inspect_err(|error| {
+                    if is_step && error.source().is_some_and(|source| source.is::<Interrupted>()) {
+                        group.record_interruption(branch);
+                    }
+                })?;
                 Event::Voted { branch, vote, reason, output }
             }
             Self::Decide(request) => Event::Concluded { branch, conclusion: manager.commit_one_phase(request).await? },
@@ -119,7 +124,7 @@ impl Message {
                 let is_undo = is_step && outcome.value() == Outcome::Aborted;
                 match settled.reason.as_ref().filter(|_| is_undo).map(|reason| reason.text.as_str()) {
                     Some(NO_UNDO) => Box::pin(group.log_missing_undo(branch)).await?,
-                    Some(NO_RECORD) => require_not_done(&group, branch)?,
+                    Some(NO_RECORD) => Box::pin(check_missing_record(&group, branch)).await?,
                     _ => {}
                 }
                 Event::Acknowledged { branch, settlement: settled.settlement }
@@ -128,16 +133,20 @@ impl Message {
     }
 }
 
-/// A process with another table, or one that has lost its file, would report an undo that never ran. So the undo is repeated,
-/// until a process with the record gets it.
-fn require_not_done(group: &Group, step: BranchId) -> Result<(), NotAnswered> {
+/// A process with another table, or one that has lost its file, would report an undo that never ran.
+async fn check_missing_record(group: &Arc<Group>, step: BranchId) -> Result<(), NotAnswered> {
     let vote = group.read(|ledger, _| ledger.transaction(step.xid)?.branches.get(&step.number)?.vote);
-    if vote != Some(Vote::Prepared) {
-        return Ok(());
+    match vote {
+        // The undo is repeated, until a process with the record gets it.
+        Some(Vote::Prepared) => {
+            let what = "the step is done, but this process has no record of it: give all processes of the resource the \
+                        same lasting database, or undo the step by hand";
+            Err(ErrorReply::wrap(what.to_owned(), NO_RECORD))
+        }
+        // The record may have ended with the process that had the step.
+        None if group.was_interrupted(step) => group.log_missing_undo(step).await,
+        _ => Ok(()),
     }
-    let what = "the step is done, but this process has no record of it: give all processes of the resource the same lasting \
-                database, or undo the step by hand";
-    Err(ErrorReply::wrap(what.to_owned(), NO_RECORD))
 }
 
 fn settled_step(branch: BranchId, conclusion: Conclusion, is_by_hand: bool) -> Event {

@@ -70,7 +70,8 @@ impl Database {
             (None, Some(file)) => match fs::read_to_string(folder.join(&file)) {
                 Ok(_) => (key("dsn_file"), Secret::File(folder.join(file))),
                 Err(error) => {
-                    return invalid("dsn_file", format!("{} cannot be read: {error}", folder.join(file).display()));
+                    let path = verdict_protocol::without_url_secrets(&folder.join(file).to_string_lossy());
+                    return invalid("dsn_file", format!("{path} cannot be read: {error}"));
                 }
             },
             (None, None) => {

@@ -41,6 +41,11 @@ class DatabaseSession:
             raise
         yield from self.driver.execute("RELEASE SAVEPOINT verdict_inbox")
 
+    def undo_failed_work(self) -> Steps[None]:
+        """After any other error of `in_savepoint`. Raises if the work has ended the transaction."""
+        if not self.has_framework():
+            yield from self.driver.execute("ROLLBACK TO SAVEPOINT verdict_inbox")
+
     def run_deferred_commit(self) -> Steps[None]:
         """Commits if work in a savepoint has asked for it."""
         yield from ()

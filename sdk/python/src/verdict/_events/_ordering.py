@@ -14,6 +14,7 @@ from typing import Any
 from .._adapters._session import HANDLER_ENDED, DatabaseSession
 from .._core._values import as_text
 from .._db._drivers import Driver, error_code
+from .._db._errors import conflict_code
 from .._event import Event, to_headers
 from .._participant._rules import raise_if_error
 from .._rpc._calls import Steps
@@ -118,7 +119,7 @@ class Applier:
         self._for_update = "" if self._db.dialect == "sqlite" else "FOR UPDATE"
 
     def apply(self, event: Event, order: Order) -> Steps[Applied]:
-        if order is Order.VERSION and event.version is not None:
+        if order is Order.VERSION and event.version is not None and event.version >= 1:
             return (yield from self._apply_version(event, event.version))
         if order is Order.ARRIVAL:
             yield from self._lock_key(event.key)
@@ -129,7 +130,7 @@ class Applier:
             return Applied.BEFORE
         applied = Applied.NOW
         if order is Order.VERSION:
-            applied = yield from self._park(event, Order.ANY, "the message has no version")
+            applied = yield from self._park(event, Order.ANY, "the message has no version of 1 or more")
         elif order is Order.ARRIVAL and (yield from self._next_parked(event.key, None)):
             applied = yield from self._park(event, order, _BEHIND)
         elif (reason := (yield from self._run_handler(event, self._mark_id, is_marked=True))) is not None:
@@ -234,6 +235,10 @@ class Applier:
             return f"refused: {refusal.text}" if refusal.text in (_EARLY, _BEHIND, _BLOCKED) else refusal.text
         except Exception as error:
             if not _is_savepoint_lost(error):
+                # After a conflict, MariaDB has rolled back everything. In any case the handler's error matters more.
+                if not conflict_code(error):
+                    with contextlib.suppress(Exception):
+                        yield from self._forget(event, has_own_row=is_marked)
                 raise
             # A ROLLBACK has removed the mark. If the later statements have committed by themselves, so do these.
             with contextlib.suppress(Exception):
@@ -243,6 +248,13 @@ class Applier:
             raise RuntimeError(f"event {event.id} of key {event.key!r} has failed, because {HANDLER_ENDED}") from error
         self._counters.record(True)
         return None
+
+    def _forget(self, event: Event, *, has_own_row: bool) -> Steps[None]:
+        """Undoes a handler that has failed, and its mark. The application may go on, and commit."""
+        yield from self._session.undo_failed_work()
+        if has_own_row:
+            delete = f"DELETE FROM verdict_inbox {_OF_ID} AND finished = {_RUNNING}"
+            yield from self._db.execute(delete, self._consumer, str(event.id))
 
     def _log_refusal(self, event: Event, reason: str) -> None:
         _log.warning("parked event %s of key %r, which %r refused: %r", event.id, event.key, self._consumer, reason)

@@ -179,7 +179,11 @@ class Postgres:
     def __init__(self, url: str):
         import psycopg
 
-        given = psycopg.conninfo.conninfo_to_dict(url)
+        try:
+            given = psycopg.conninfo.conninfo_to_dict(url)
+        except psycopg.ProgrammingError:
+            # libpq's error quotes the text, with its password.
+            raise ValueError("the connection string is invalid: write postgres://user:password@host/database") from None
         keepalive, tls = postgres_keepalive(given), postgres_tls(given)
         self._psycopg, self._url = psycopg, psycopg.conninfo.make_conninfo(url, **keepalive, **tls)
         self._idle: list[Any] = []

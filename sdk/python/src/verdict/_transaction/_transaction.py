@@ -180,6 +180,8 @@ class BaseTransaction:
         self._work.has_begun = True
 
     def _begin_steps(self, key: str, timeout: float, *, may_renew: bool = True) -> Steps[None]:
+        if not isinstance(key, str | bytes):
+            raise TypeError(f"the key must be a str, not {type(key).__name__}: pass str(key)")
         self._fix_xid()
         request = _api.message("BeginRequest")(xid=self._hold.xid.bytes, key=key, timeout_ms=millis(timeout), session=self._session)
         request.sends_holds = bool(key) and self._hold.cover_key()

@@ -25,7 +25,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use verdict_participant::ResourceManager;
+use verdict_participant::{NotAnswered, ResourceManager};
 use verdict_proto::v1::{Down, Hello, Up};
 use verdict_protocol::ResourceName;
 
@@ -84,6 +84,17 @@ pub(crate) enum AttachError {
     Unknown(ResourceName),
     #[error("resource {0} is called at its endpoint: `verdict resource add {0} stream` lets it connect instead")]
     NotStream(ResourceName),
+}
+
+/// The source of the error of a call that a participant has got, and may have worked on.
+#[derive(Clone, Copy, Debug, Error)]
+#[error("the participant's stream ended before it answered")]
+pub(crate) struct Interrupted;
+
+impl From<Interrupted> for NotAnswered {
+    fn from(source: Interrupted) -> Self {
+        Self::Unavailable { what: "no reply".to_owned(), source: Some(Box::new(source)) }
+    }
 }
 
 /// How a participant broke the rules of its stream.

@@ -12,7 +12,7 @@ use verdict_client::NotAnswered;
 use verdict_proto::v1::{self, Down, Up, ask, reply};
 use verdict_protocol::ResourceName;
 
-use super::{MAX_CREDIT, MAX_FRAME_ASKS, MAX_FRAME_BYTES, MAX_WAITING, NextStep, REPLY_CREDIT, Violation};
+use super::{Interrupted, MAX_CREDIT, MAX_FRAME_ASKS, MAX_FRAME_BYTES, MAX_WAITING, NextStep, REPLY_CREDIT, Violation};
 
 pub(super) type CallResult = Result<reply::Body, NotAnswered>;
 
@@ -103,7 +103,7 @@ impl Registry {
     pub(super) fn detach(&mut self, id: u64) {
         let Some(stream) = self.streams.remove(&id) else { return };
         for call in stream.sent {
-            self.finish(call, Err(NotAnswered::unavailable("the participant's stream ended before it answered")));
+            self.finish(call, Err(Interrupted.into()));
         }
         self.fail_unserved(&stream.resources);
     }

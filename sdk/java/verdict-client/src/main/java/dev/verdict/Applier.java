@@ -29,6 +29,9 @@ final class Applier<E extends Exception> {
         void set() throws SQLException;
     }
 
+    /** The event has its mark before the savepoint. */
+    private static final Mark ONLY_ID = () -> { };
+
     private final InboxTables tables;
     private final Inbox.Handler<E> handler;
     private final LongAdder accepted;
@@ -41,7 +44,7 @@ final class Applier<E extends Exception> {
 
     Applied apply(Event event, Order order) throws SQLException, E {
         tables.db.checkName("the key", event.key());
-        if (order == Order.VERSION && event.version().isPresent()) {
+        if (order == Order.VERSION && event.version().orElse(0) >= 1) {
             return applyVersion(event, event.version().getAsLong());
         }
         if (order == Order.ARRIVAL) {
@@ -58,12 +61,12 @@ final class Applier<E extends Exception> {
 
     private Applied applyNew(Event event, Order order) throws SQLException, E {
         if (order == Order.VERSION) {
-            return park(event, Order.ANY, "the message has no version");
+            return park(event, Order.ANY, "the message has no version of 1 or more");
         }
         if (order == Order.ARRIVAL && tables.nextParked(event.key(), null) != null) {
             return park(event, order, BEHIND);
         }
-        Optional<String> refusal = runHandler(event, () -> { });
+        Optional<String> refusal = runHandler(event, ONLY_ID);
         return refusal.isPresent() ? park(event, order, refusal.get()) : Applied.NOW;
     }
 
@@ -166,10 +169,29 @@ final class Applier<E extends Exception> {
             endSavepoint("RELEASE", event);
             String text = refusal.reason().getText();
             return Optional.of(OWN_REASONS.contains(text) ? "refused: " + text : text);
+        } catch (Exception error) {
+            forget(event, mark, otherWork, error);
+            throw error;
         }
         endSavepoint("RELEASE", event);
         accepted.increment();
         return Optional.empty();
+    }
+
+    /** Undoes a handler that has failed, and its mark. The application may go on, and commit. */
+    private void forget(Event event, Mark mark, String otherWork, Exception error) {
+        try {
+            // No savepoint undoes such work, so the mark has to stay with it.
+            if (flushEntities() || !Objects.equals(otherWork, tables.db.connection.getClientInfo(OTHER_WORK))) {
+                return;
+            }
+            tables.db.execute("ROLLBACK TO SAVEPOINT verdict_inbox");
+            if (mark == ONLY_ID) {
+                tables.forget(event);
+            }
+        } catch (SQLException | RuntimeException ended) {
+            error.addSuppressed(ended);
+        }
     }
 
     private boolean flushEntities() throws SQLException {

@@ -52,6 +52,10 @@ final class InboxTables {
                 consumer, id(event), event.writtenAtMicros, progress.ordinal());
     }
 
+    void forget(Event event) throws SQLException {
+        db.execute("DELETE FROM verdict_inbox" + OF_ID, consumer, id(event));
+    }
+
     void finish(Event event) throws SQLException {
         db.execute("UPDATE verdict_inbox SET finished = 1" + OF_ID, consumer, id(event));
     }

@@ -194,6 +194,24 @@ class EventsTest {
 
     @ParameterizedTest(autoCloseArguments = false)
     @FieldSource("SERVERS")
+    void aCaughtErrorOfAHandlerLeavesNothingAndVersion0IsParked(DatabaseServer server) throws Exception {
+        try (Connection db = connect(server)) {
+            for (Inbox.Order order : Inbox.Order.values()) {
+                Event event = event(order.name(), 1);
+                fails("on purpose", () -> inbox.apply(db, event, order, (same, due) -> {
+                    handle(same, due);
+                    throw new IllegalStateException("on purpose");
+                }));
+                db.commit();
+                assertEquals(Inbox.Applied.NOW, inbox.apply(db, event, order, this::handle));
+            }
+            assertEquals(Inbox.Applied.PARKED, inbox.apply(db, event("new", 0), Inbox.Order.VERSION, this::handle));
+            assertEquals("111", seen(db));
+        }
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
     void aHandlerThatCommitsBlocksItsEvent(DatabaseServer server) throws Exception {
         try (Connection db = connect(server)) {
             for (Order order : Order.values()) {
