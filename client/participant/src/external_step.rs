@@ -370,9 +370,10 @@ impl<T: ResourceManager, H: ExternalHandler> ResourceManager for ExternalStep<T,
             let since_ms = self.first_time(&asked, UNDO_TIME).await?;
             self.attempt(step.undo_key(), since_ms, false, async { self.handler.undo(&step).await }).await?;
         }
-        let may_stand = self.undo == Undo::Never && matches!(self.read(&asked, INTENTION).await?, Some(Ok(_)));
+        // A step that is undone has no answer any more, but keeps its intention.
+        let has_begun = answer.is_ok() || matches!(self.read(&asked, INTENTION).await?, Some(Ok(_)));
         let settled = self.table.rollback(asked.about).await?;
-        let remark = if may_stand { Some(NO_UNDO) } else { answer.is_err().then_some(NOT_RECORDED) };
+        let remark = if has_begun { (self.undo == Undo::Never).then_some(NO_UNDO) } else { Some(NOT_RECORDED) };
         Ok(Settled { reason: settled.reason.or(remark.map(|text| Reason::refused(text, "", false))), ..settled })
     }
 

@@ -293,7 +293,7 @@ pub struct Handlers {
 }
 
 impl Handlers {
-    /// Whoever is answered can commit and cancel branches. Without TLS, only this machine's callers are known.
+    /// A caller that is answered can commit and cancel branches. Without TLS, only this machine's callers are known.
     fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
         if !self.answers_anybody && is_plain_and_remote(&request) {
             let text = "this participant answers other machines only over TLS: serve it with `Tls::accept`, attach it \

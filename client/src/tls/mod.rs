@@ -175,7 +175,7 @@ impl Tls {
     {
         let (stream, identity) = self.accept_anybody(socket).await?;
         let identity = identity.ok_or_else(|| io::Error::other("no certificate"))?;
-        // Whoever calls a participant can commit and cancel its branches.
+        // A participant's caller can commit and cancel its branches.
         if self.loaded().identity.caller.role == Role::Participant && identity.caller.role != Role::Node {
             return Err(io::Error::other(format!("{identity} is no node, and only nodes may call a participant")));
         }

@@ -110,20 +110,22 @@ class Databases(BranchTest):
                 await library.add(-5)
                 raise KeyError
 
-            def catch() -> Iterator[Any]:
+            def catch(order: verdict.Order) -> Iterator[Any]:
                 with self.assertRaises(KeyError):
                     yield inbox.apply(library.db, event, order, fail_later if library.is_async else fail)
 
-            def deliver(event: verdict.Event, expected: verdict.Applied) -> Iterator[Any]:
+            def deliver(event: verdict.Event, order: verdict.Order, expected: verdict.Applied) -> Iterator[Any]:
                 accept = (lambda *_: asyncio.sleep(0)) if library.is_async else nothing
                 self.assertIs((yield inbox.apply(library.db, event, order, accept)), expected)
 
             for order in verdict.Order:
                 inbox = (verdict.AsyncInbox if library.is_async else verdict.Inbox)(str(uuid.uuid4()))
                 event = new_event(version=1)
-                yield from library.locally(catch())
-                yield from library.locally(deliver(event, verdict.Applied.NOW))
-            yield from library.locally(deliver(new_event("new", version=0), verdict.Applied.PARKED))
+                yield from library.locally(catch(order))
+                yield from library.locally(deliver(event, order, verdict.Applied.NOW))
+            yield from library.locally(
+                deliver(new_event("new", version=0), verdict.Order.VERSION, verdict.Applied.PARKED)
+            )
             self.assertEqual(library.server.state(), (100, 0))
 
         for server in (self.postgres, self.mariadb):

@@ -173,7 +173,7 @@ impl World {
         let before = self.locks("bank").cancels_sent;
         wait_until("a cancel is sent", SECOND * 3, || self.locks("bank").cancels_sent > before).await;
         self.end_sessions(2);
-        self.verdict.resume(victim).rollback("its lock timeout has passed").await.expect("the leader answers");
+        _ = self.verdict.resume(victim).rollback("its lock timeout has passed").await.expect("the leader answers");
         self.locks("bank").request(2, self.verdict.new_xid(), 0);
         sleep(SECOND / 2).await;
     }

@@ -22,7 +22,7 @@ impl World {
     }
 
     async fn undo_by_hand(&self, saga: &StartedSaga, random: &mut StdRng) {
-        saga.cancel("the customer left").await.expect("the cluster runs");
+        _ = saga.cancel("the customer left").await.expect("the cluster runs");
         self.pass_time(random).await;
         let note = OperatorNote { who: "operator".to_owned(), why: "refunded by phone".to_owned() };
         let done = Resolution::Settle { number: 1, settlement: Settlement::Done };
@@ -79,7 +79,7 @@ pub(super) async fn own_transactions(mut random: StdRng) {
     wallet.hold("prepare");
     let saga = world.start_saga("moves", "move").await;
     sleep(Duration::from_millis(100)).await;
-    saga.cancel("the customer left").await.expect("the cluster runs");
+    _ = saga.cancel("the customer left").await.expect("the cluster runs");
     world.pass_time(&mut random).await;
     wallet.release("prepare");
     sleep(SETTLES_WITHIN).await;
@@ -107,7 +107,7 @@ pub(super) async fn inquiry_out_of_turn(mut random: StdRng) {
     let saga = saga.start().await.expect("the cluster runs");
     world.pass_time(&mut random).await;
     world.wallet.hold("rollback");
-    saga.cancel("the customer left").await.expect("the cluster runs");
+    _ = saga.cancel("the customer left").await.expect("the cluster runs");
     world.pass_time(&mut random).await;
     let answer = world.verdict.inquire(BranchId { xid: saga.xid(), number: 1 }, Duration::ZERO).await;
     assert!(matches!(answer, Ok(Instruction::Wait { .. })), "before the undo of step 2, step 1 is told: {answer:?}");

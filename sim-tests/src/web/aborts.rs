@@ -45,7 +45,7 @@ impl Aborts<'_> {
             sleep(LONGEST_DELAY).await;
         }
         self.end_outage(&saga);
-        saga.cancel("it is parked").await.expect("the cluster runs");
+        _ = saga.cancel("it is parked").await.expect("the cluster runs");
         sleep(Duration::from_secs(1)).await;
         let step = BranchId { xid: saga.xid(), number: 1 };
         assert!(!self.services.state.lock().effects.contains_key(&step), "the abort has repeated parked step {step}");
@@ -84,7 +84,7 @@ impl Aborts<'_> {
         }
         let cancel = async {
             pause(random, most_ms).await;
-            saga.cancel("the customer left").await.expect("the cluster comes back");
+            _ = saga.cancel("the customer left").await.expect("the cluster comes back");
         };
         let kill = async {
             // After an election the step counts as sent, and its repeat comes before the undo.

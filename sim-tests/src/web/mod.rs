@@ -90,7 +90,9 @@ async fn scenario(mut random: StdRng) {
     });
     let others = join_all(others.collect::<Vec<_>>());
     let all = async { tokio::join!(waiting, others, strike(&nodes, &verdict, &services, random)) };
-    let (waiting, others, ()) = timeout(ENDS_WITHIN, all).await.expect("a saga has not ended");
+    let Ok((waiting, others, ())) = timeout(ENDS_WITHIN, all).await else {
+        panic!("a saga has not ended: {:?}", verdict.list(ListQuery::default()).await);
+    };
     sleep(LONGEST_DELAY).await;
 
     let open = verdict.list(ListQuery::default()).await.expect("the cluster runs").transactions;

@@ -393,7 +393,7 @@ async fn the_outbox_and_the_inbox_work_in_transactions_and_branches() -> Fallibl
                     let mut tx = app.verdict.transaction();
                     let session = app.resource.enlist(&mut tx).await?;
                     assert_eq!(forward(&mut *session.connection().await?, outbox, &message).await?, expected);
-                    if commits { tx.commit().await } else { tx.rollback("not wanted").await }?;
+                    _ = if commits { tx.commit().await } else { tx.rollback("not wanted").await }?;
                 } else {
                     let mut tx = app.pool.begin().await?;
                     assert_eq!(forward(&mut tx, outbox, &message).await?, expected);
