@@ -445,6 +445,7 @@ class Deadlocks(SharedRowsTest):
                     order.enlist_database(server.resource, db)
                     send(db, credit(account))
                     send(db, f"SET @refuses = {at_end}")
+                    order.commit()
                 return bool(order.decision), self.row(db, order)
 
             with server.connect() as db:

@@ -145,7 +145,7 @@ class Databases(BranchTest):
                 order = client.transaction(vote_timeout=2)
                 order.add("payments", "7")
                 self.assertRegex(order.commit().reason, "pay.example/charges.…(?!.*s3cret)")
-        with self.assertRaises(ValueError) as raised:
+        with self.assertRaises(psycopg.ProgrammingError) as raised:
             verdict.BranchTable("postgres://app:s3cret%@127.0.0.1:1/shop", nothing, nothing, nothing)
         self.assertNotIn("s3cret", str(raised.exception))
 

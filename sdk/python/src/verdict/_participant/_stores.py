@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import re
 import sqlite3
 import threading
 import weakref
@@ -181,9 +182,8 @@ class Postgres:
 
         try:
             given = psycopg.conninfo.conninfo_to_dict(url)
-        except psycopg.ProgrammingError:
-            # libpq's error quotes the text, with its password.
-            raise ValueError("the connection string is invalid: write postgres://user:password@host/database") from None
+        except psycopg.ProgrammingError as error:
+            raise psycopg.ProgrammingError(_without_values(str(error), url)) from None
         keepalive, tls = postgres_keepalive(given), postgres_tls(given)
         self._psycopg, self._url = psycopg, psycopg.conninfo.make_conninfo(url, **keepalive, **tls)
         self._idle: list[Any] = []
@@ -387,6 +387,12 @@ class AsyncPostgres(Postgres):
             cancel.cancel()
         except self._psycopg.Error as error:
             log.warning("could not cancel the statement of a cancelled call: %s", error)
+
+
+def _without_values(message: str, url: str) -> str:
+    """libpq quotes parts of an invalid connection string, which may hold its password. Only an option's name is shown."""
+    names = {f'"{name}"' for name in re.findall(r"(\w+)=", url)}
+    return re.sub(r'".*"', lambda quoted: quoted[0] if quoted[0] in names else '"…"', message, flags=re.DOTALL)
 
 
 def _schema(database: str) -> str:
