@@ -89,9 +89,9 @@ export class Client {
   /** Like `run`, but returns what the function returns, and throws `Aborted` unless the transaction commits. */
   async atomic<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: AtomicOptions = {}): Promise<T> {
     checkOptions(options, ATOMIC_OPTIONS);
-    const { key, timeoutMs } = options;
+    const { key, ...rest } = options;
     if (key === "") throw new Refused("INVALID", "the key is empty, so it would not prevent a second commit");
-    const transaction = key !== undefined || timeoutMs ? await this.#beginOnce(key ?? "", options) : this.#newTransaction(options);
+    const transaction = key !== undefined || rest.timeoutMs ? await this.beginOnce(key ?? "", rest) : this.#newTransaction(rest);
     let value!: T;
     const decision = await this.#runIn(transaction, async () => void (value = await work(transaction)));
     if (!decision.committed) throw new Aborted(transaction.id, decision);
@@ -158,10 +158,6 @@ export class Client {
    */
   async beginOnce(key: string, options: TransactionOptions & { timeoutMs?: number } = {}): Promise<Transaction> {
     checkOptions(options, [...TRANSACTION_OPTIONS, "timeoutMs"]);
-    return this.#beginOnce(key, options);
-  }
-
-  async #beginOnce(key: string, options: AtomicOptions): Promise<Transaction> {
     const first = await this.#begin(key, options);
     const transaction = first.work.own.abort ? await this.#begin(key, options) : first;
     const { abort } = transaction.work.own;
