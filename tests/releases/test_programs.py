@@ -131,7 +131,9 @@ class Programs(unittest.TestCase):
                 modules = tuple(released["modules"])
                 if modules not in today:
                     today[modules] = python_facts(machine, *modules)
-                self.assertEqual(lost_facts(set(released["facts"]), today[modules]), [])
+                # The changelog has its upgrade step.
+                facts = {fact for fact in released["facts"] if ".UncheckedAbortWarning" not in fact}
+                self.assertEqual(lost_facts(facts, today[modules]), [])
 
     def test_the_names_of_typescript(self):
         with Machine() as machine:
