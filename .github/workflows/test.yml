@@ -89,7 +89,7 @@ jobs:
         timeout-minutes: ${{ inputs.full && 345 || 90 }}
         env:
           STEP: ${{ matrix.step }}
-        run: CARGO_INCREMENTAL=0 bash .ci/test ${MODE:+"$MODE"} "$STEP"
+        run: bash .ci/test ${MODE:+"$MODE"} "$STEP"
 
       # Only on main: copies for each pull request would push the shared caches out.
       - name: Save the downloads

@@ -29,11 +29,13 @@ class Accounts:
         if sums != [-moved, moved]:
             raise Failure(f"the databases have {sums} after transfers of {moved} in all")
 
-    def _in_both(self, sql: str) -> list[str]:
+    def in_bank(self, sql: str) -> str:
+        return self._processes.run("psql", ["psql", "-XAt", "-c", sql, self.bank], 60)
+
+    def in_shop(self, sql: str) -> str:
         url = urlsplit(self.shop)
         login = [f"--host={url.hostname}", f"--port={url.port}", f"--user={url.username}"]
-        commands = [
-            ["psql", "-XAt", "-c", sql, self.bank],
-            ["mariadb", "--no-defaults", *login, "-Ne", sql, url.path[1:]],
-        ]
-        return [self._processes.run(command[0], command, 60) for command in commands]
+        return self._processes.run("mariadb", ["mariadb", "--no-defaults", *login, "-Ne", sql, url.path[1:]], 60)
+
+    def _in_both(self, sql: str) -> list[str]:
+        return [self.in_bank(sql), self.in_shop(sql)]

@@ -16,13 +16,15 @@ PEERS = ROOT / "target/peers"
 SDK = ROOT / "sdk/typescript"
 DRIVERS = HERE / "node"
 JAVA = ROOT / "sdk/java"
+JAVA_DRIVERS = HERE / "java/target"
 
-VERSIONS = {"etcd": "3.7.4", "Restate": "1.8.1", "DTM": "1.19.0", "Node": "22.22.3"}
+VERSIONS = {"etcd": "3.7.4", "Restate": "1.8.1", "DTM": "1.19.0", "Seata": "2.0.0", "Node": "22.22.3"}
 
 NODE = PEERS / "node/bin/node"
 PYTHON = PEERS / "python/bin/python"
 ETCD = PEERS / "etcd/etcd"
 ETCD_LOAD = PEERS / "etcd-load"
+SEATA = PEERS / "seata"
 DTM = PEERS / "dtm/dtm"
 DTM_SCHEMA = PEERS / "dtm/dtmsvr.storage.postgres.sql"
 
@@ -106,8 +108,7 @@ def install_go_drivers() -> None:
 
 
 def java_class_path() -> str:
-    built = ROOT / "benches/peers/java/target"
-    return f"{built}/classes:{(built / 'classpath').read_text()}"
+    return f"{JAVA_DRIVERS}/classes:{(JAVA_DRIVERS / 'classpath').read_text()}"
 
 
 def install_etcd() -> None:
@@ -130,6 +131,22 @@ def install_restate() -> None:
             npm(folder, "install", "--prefix", ".", *NPM_OPTIONS, f"@restatedev/restate-server@{version}")
 
 
+def install_seata() -> None:
+    poms = sorted((HERE / "seata").glob("*.xml"))
+    version = "".join(pom.read_text() for pom in poms)
+    if not is_installed(SEATA, version):
+        with installing(SEATA, version) as folder:
+            for pom in poms:
+                goal = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+                options = [
+                    "--batch-mode",
+                    "--quiet",
+                    "-DincludeScope=runtime",
+                    f"-DoutputDirectory={folder / pom.stem}",
+                ]
+                run(["mvn", *options, "--file", pom, goal], folder)
+
+
 def check_dtm() -> None:
     if not (DTM.exists() and DTM_SCHEMA.exists()):
         raise Failure(
@@ -137,7 +154,7 @@ def check_dtm() -> None:
         )
 
 
-INSTALLERS = {"etcd": install_etcd, "Restate": install_restate, "DTM": check_dtm}
+INSTALLERS = {"etcd": install_etcd, "Restate": install_restate, "DTM": check_dtm, "Seata": install_seata}
 DRIVER_INSTALLERS = {
     "node": install_node_drivers,
     "python": install_python_drivers,

@@ -7,13 +7,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import install
+import seata
 import servers
 from accounts import Accounts
 from links import delay_url
-from processes import Command, Failure, Processes, new_processes
+from processes import Command, Failure, Processes, new_processes, replies
 from processor_time import average_use
 
 WARM_UP_SECONDS = {"rust": 2, "go": 2, "python": 2, "node": 20, "java": 40}
+# With Seata or a second service, up to five JVMs compile their code at the same time.
+CROWDED_WARM_UP_SECONDS = 90
+SERVICE_PORT = 7500
 # What a driver may take beyond its load, to start and to check.
 SPARE_SECONDS = 90
 UNCHECKED = "Verdict, unchecked"
@@ -33,6 +37,20 @@ class Load:
     @property
     def is_verdict(self) -> bool:
         return self.system.startswith("Verdict")
+
+    @property
+    def product(self) -> str:
+        """The system without its mode."""
+        return "Seata" if self.system in seata.MODES else self.system
+
+    @property
+    def has_service(self) -> bool:
+        return self.work.endswith("-services")
+
+    @property
+    def warm_up_seconds(self) -> int:
+        is_crowded = self.has_service or self.product == "Seata"
+        return CROWDED_WARM_UP_SECONDS if is_crowded else WARM_UP_SECONDS[self.language]
 
     @property
     def is_saga(self) -> bool:
@@ -65,7 +83,7 @@ def measure(load: Load, verdict: Path, seconds: int) -> Sample:
             command = prepare_transfers(processes, load, verdict, accounts)
         else:
             command = (prepare_sagas if load.is_saga else prepare_commits)(processes, load, verdict)
-        warm_up = WARM_UP_SECONDS[load.language]
+        warm_up = load.warm_up_seconds
         options = ["--rate", str(load.rate)] if load.rate else ["--clients", str(load.clients)]
         options += ["--warm-up", f"{warm_up}s", "--duration", f"{seconds}s"]
         # Otherwise forced writes would wait for what the start and the previous system have left in the page cache.
@@ -120,7 +138,11 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
     match load.language:
         case "java":
             program = ["java", "-cp", install.java_class_path(), "dev.verdict.peers.Rate"]
-            return [*program, "--system", load.system, "--work", load.work, *options]
+            driver = seata.start(processes, accounts) if load.product == "Seata" else program
+            command = [*driver, "--system", load.system, "--work", load.work]
+            if load.has_service:
+                return start_service(processes, load, [*command, "--nodes", nodes], accounts)
+            return [*command, *options]
         case "node":
             return [install.NODE, install.DRIVERS / "transfers.ts", *options]
         case "go":
@@ -130,3 +152,12 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
         case _:
             unchecked = ["--without-rollback-check"] if load.system == UNCHECKED else []
             return [verdict.with_name("verdict-bench-transfers"), *options, *unchecked]
+
+
+def start_service(processes: Processes, load: Load, program: Command, accounts: Accounts) -> Command:
+    """Starts the program as the shop's service, and returns its command as the caller."""
+    options = ["--serve", str(SERVICE_PORT), "--mariadb", accounts.shop, "--clients", str(load.clients)]
+    processes.start("shop", [*program, *options])
+    url = f"http://127.0.0.1:{SERVICE_PORT}"
+    processes.wait_until("the shop's service is ready", lambda: replies(f"{url}/ready"))
+    return [*program, "--service", url, "--postgres", accounts.bank]

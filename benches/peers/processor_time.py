@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 COORDINATORS = ("dtm", "etcd", "restate-server")
+SEATA_SERVER = b"io.seata.server.ServerApplication"
 
 
 class Use(NamedTuple):
@@ -29,7 +30,8 @@ def seconds_so_far(verdict: Path) -> Use:
         with contextlib.suppress(OSError):
             if process.name != str(os.getpid()) and os.readlink(process / "ns/net") == namespace:
                 program = (process / "exe").readlink()
-                is_node = program == verdict.resolve() and b"\0serve\0" in (process / "cmdline").read_bytes()
+                command = (process / "cmdline").read_bytes()
+                is_node = (program == verdict.resolve() and b"\0serve\0" in command) or SEATA_SERVER in command
                 ticks = sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:15]))
                 seconds[is_node or program.name in COORDINATORS] += ticks / os.sysconf("SC_CLK_TCK")
     return Use(application=seconds[False], servers=seconds[True])

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import install
+import seata
 from arguments import executable, output_file, positive
 from measure import EARLIER, UNCHECKED, UNNAMED, Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
@@ -26,6 +27,7 @@ class Pair:
 TITLES = {
     "sagas-postgres": "sagas of three writes to PostgreSQL, Node, 64 clients",
     "transfers-java": "transfers, Java, 16 threads",
+    "transfers-java-services": "transfers between two services, Java, 16 threads",
     "transfers-java-delay": "transfers, Java, one thread, 1 ms on each link",
     "transfers-java-hot": "transfers from one hot row, Java, 16 threads, 1 ms on each link",
     "transfers-java-local": "transfers within one database, Java, 16 threads",
@@ -60,6 +62,8 @@ PAIRS = [
     beside("sagas-postgres", "Restate", 64),
     beside("transfers-java", "Narayana", 16, 0.8),
     beside("transfers-java", "Atomikos", 16, 1),
+    *(beside("transfers-java", mode, 16, 2) for mode in seata.MODES),
+    *(beside("transfers-java-services", mode, 16, 2) for mode in seata.MODES),
     beside("transfers-java-delay", "Narayana", 1, 1),
     beside("transfers-java-hot", "Narayana", 16, 1),
     beside("transfers-java-local", "Narayana", 16, 1),
@@ -83,6 +87,7 @@ PAIRS = [
     beside("sagas", "DTM", 64),
     beside("sagas", "Restate", 64, 8),
 ]
+PEERS = [*install.INSTALLERS, "Narayana", "Atomikos"]
 
 
 def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
@@ -93,7 +98,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     add("--rounds", type=positive, default=3, help="default: 3")
     add("--seconds", type=positive, default=20, help="length of a measurement after its warm-up; default: 20")
     add("--only", nargs="+", choices=TITLES, metavar="ROW", help=f"some of: {', '.join(TITLES)}")
-    add("--without", nargs="+", choices=install.INSTALLERS, default=[], help="leave these peers out")
+    add("--without", nargs="+", choices=PEERS, default=[], help="leave these peers out")
     add("--json", type=output_file, metavar="FILE", help="write the results with each round")
     add("--plot", type=output_file, metavar="FILE.svg", help="draw the results")
     arguments = parser.parse_args()
@@ -101,7 +106,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     has_rust = any(row in rows for row in ("transfers", "transfers-unchecked", "transfers-names"))
     if has_rust and not arguments.verdict.with_name("verdict-bench-transfers").exists():
         parser.error("transfers in Rust need verdict-bench-transfers beside the binary")
-    pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.system not in arguments.without]
+    pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.product not in arguments.without]
     if not arguments.earlier:
         if "votes-500" in (arguments.only or ()):
             parser.error("the row votes-500 needs --earlier")
@@ -113,7 +118,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
 
 def install_peers(pairs: list[Pair]) -> None:
     for peer, install_peer in install.INSTALLERS.items():
-        if any(pair.peer.system == peer for pair in pairs):
+        if any(pair.peer.product == peer for pair in pairs):
             try:
                 install_peer()
             except (Failure, OSError) as error:

@@ -46,8 +46,6 @@ use thiserror::Error;
 use tonic::{Request, Status, service::Interceptor};
 use verdict_types::{BranchId, BranchNumber, ResourceName, Xid};
 
-#[allow(deprecated, reason = "exports the old names")]
-pub use crate::deprecated::Context;
 use crate::{CallError, Enlisted, Verdict};
 
 /// Header or gRPC metadata key of the transaction's xid, as text.
@@ -166,8 +164,8 @@ impl TransactionContext {
     /// the branch.
     ///
     /// When this returns, the branch is replicated to a majority and the call can be answered. The participant is asked
-    /// to prepare when the caller commits. Enlisting the same branch again has no effect and succeeds, even after the
-    /// commit has started.
+    /// to prepare when the caller commits. A repeated request enlists nothing new, even after the commit has started.
+    /// Behind [`JoinLayer`](crate::services::JoinLayer), each further enlistment of one request is a further branch.
     ///
     /// # Errors
     /// - [`RefusalCode::Closed`](crate::RefusalCode::Closed): the commit has already started. Do nothing.
@@ -179,7 +177,7 @@ impl TransactionContext {
         resource: ResourceName,
         payload: Bytes,
     ) -> Result<Enlisted, CallError> {
-        verdict.resume(self.branch.xid).enlist_as(self.branch.number, resource, payload).await
+        verdict.enlist_for_call(*self, resource, payload).await
     }
 }
 

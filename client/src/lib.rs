@@ -82,8 +82,8 @@
 //! |---|---|
 //! | crate root | [`Verdict`], the client: follows the leader and retries; a timeout never counts as an answer |
 //! | [`tls`] | certificates, and their owners |
-//! | [`context`] | passes a transaction along with a gRPC or HTTP call, so that the called service can join it |
-//! | [`wire`] | conversions between Protobuf messages and the types of this crate |
+//! | [`services`] | one transaction across services, which work with their own SQL |
+//! | [`context`] | lets a called service enlist a branch with a payload |
 //!
 //! Wall clock time and random numbers come only from [`Options::clock`] and [`Options::seed`], so that a simulation can
 //! replay a run.
@@ -91,25 +91,24 @@
 mod client;
 mod connector;
 pub mod context;
-mod deprecated;
 #[cfg(not(madsim))]
 pub mod tls;
+#[doc(hidden)]
 pub mod wire;
 
+pub use client::services;
 pub use client::{
     AgentPlace, AtomicError, AuditPage, Backoff, BeginOnce, Branch, BranchStatus, CallError, Clock, ClusterLimits,
     ClusterSettings, ClusterStatus, ClusterUpgrade, DatabaseCheck, Decision, Enlisted, HistoryPage, HistoryQuery,
-    Instruction, LimitStatus, ListQuery, LocalBranch, MemberChange, MemberProgress, Message, NodeStatus, NodeVersion,
-    NotAnswered, Options, OptionsError, PreparedBranch, RefusalCode, ResourceStatus, ResultError, Retries, Saga,
-    SagaOutcome, SagaResults, SagaStatus, SagaStep, Session, SettingsChange, Settled, Signal, Stamp, StartedSaga, Step,
+    Instruction, LimitStatus, ListQuery, LocalBranch, MemberChange, MemberProgress, Message, NodeStatus, NotAnswered,
+    Options, OptionsError, PreparedBranch, RefusalCode, ResourceStatus, ResultError, Retries, Saga, SagaOutcome,
+    SagaResults, SagaStatus, SagaStep, Session, SettingsChange, Settled, Signal, Stamp, StartedSaga, Step,
     StepAttempts, StepDetails, StreamRetry, StreamRouter, SystemClock, Transaction, TransactionPage, TransactionStatus,
     Transition, Verdict, Voted, Watch, WatchEvent, WatchQuery, endpoint, with_causes,
 };
 pub use connector::*;
-#[allow(deprecated, reason = "exports the old names")]
-pub use deprecated::{Begun, Order, Page, Watched, Word};
 pub use verdict_types::{
-    AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, Key, LogTime,
-    OperatorNote, Outcome, Reason, ReasonCode, Resolution, ResourceName, Role, SessionName, SessionRef, Settlement,
-    State, StepContext, StepKind, StepOutput, StepResult, TenantName, Vote, Xid,
+    AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, ErrorKind, Key,
+    LogTime, OperatorNote, Outcome, Reason, ReasonCode, Resolution, ResourceName, Role, SessionName, SessionRef,
+    Settlement, State, StepContext, StepKind, StepOutput, StepResult, TenantName, Vote, Xid,
 };

@@ -39,6 +39,7 @@ console.log(node.client instanceof Client && (await node.client.transaction().co
 await node.stop();
 """
 NPM_OPTIONS = ["--no-audit", "--no-fund", "--prefer-offline"]
+LICENCE = (ROOT / "LICENSE").read_text()
 
 IS_FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
 FOLDER = Path(tempfile.mkdtemp(prefix="verdict-sdks-"))
@@ -92,6 +93,8 @@ class Python(Project):
         (installed,) = venv.glob("lib/*/site-packages/verdict")
         for pattern in ("*", "*/*.py"):
             self.assertEqual(file_names(installed, pattern), file_names(REPOSITORY / "sdk/python/src/verdict", pattern))
+        (metadata,) = installed.parent.glob("verdict_client-*.dist-info")
+        self.assertEqual((metadata / "licenses/LICENSE").read_text(), LICENCE)
         self.assertEqual(self.run_here(python, "-c", PYTHON_COMMITS), "True\n")
         return python
 
@@ -125,6 +128,7 @@ class TypeScript(Project):
         installed = self.project / "node_modules/verdict-client"
         self.assertEqual(file_names(installed, "verdict*"), file_names(self.source, "verdict*"))
         self.assertLessEqual({"index.d.ts", "testing.d.ts"}, file_names(installed / "dist"))
+        self.assertEqual((installed / "LICENSE").read_text(), LICENCE)
         self.assertEqual(self.run_here("node", "--input-type=module", "-e", NODE_COMMITS, NO_COLOR="1"), "true\n")
 
     def test_the_tarball(self):

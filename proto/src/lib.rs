@@ -15,13 +15,10 @@
 pub mod bounded;
 #[cfg(not(madsim))]
 pub mod codec;
-mod deprecated;
 
 /// The API for clients, participants and operators.
 pub mod v1 {
     tonic::include_proto!("verdict.v1");
-
-    pub use crate::deprecated::*;
 }
 
 /// Messages between the nodes of one cluster.

@@ -13,30 +13,23 @@
 //!
 //! This crate treats entries as opaque bytes and opens no sockets (see [`PeerLink`]). No type of openraft is in its
 //! public API.
+//!
+//! It is internal to Verdict: apart from [`NodeId`], any release may change it.
 
-mod deprecated;
 pub mod files;
 mod raft;
 mod runtime;
 
-pub use deprecated::*;
 pub use raft::errors::{MembersError, MessageError, ProposeError, ReadError, StartError, TransferError};
-pub use raft::folder::{FolderContents, create_folder, read_folder};
+pub use raft::fetch::copy_pace;
+pub use raft::folder::{FolderContents, create_folder, create_folder_from, open_folder, read_folder};
 pub use raft::identity::Identity;
 pub use raft::link::{LinkError, MessageKind, PeerLink};
 pub use raft::members::{ChangeProgress, MemberChange};
 pub use raft::options::{Options, StartOptions};
-pub use raft::replica::{Applied, Replica};
+pub use raft::replica::{Applied, Replica, read_entries, since_reply};
 pub use raft::roster::Roster;
+pub use raft::section_files::{SectionFile, SectionFiles};
 pub use raft::state_machine::{DecodeError, Section, StateMachine};
 pub use raft::status::{Member, NodeId, Position, Role, Status};
 pub use runtime::spawn_blocking;
-
-/// What the server needs besides the API. It is not offered to users: any release may change or remove it.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::raft::fetch::copy_pace;
-    pub use crate::raft::folder::{create_folder_from, open_folder};
-    pub use crate::raft::replica::{read_entries, since_reply};
-    pub use crate::raft::section_files::{SectionFile, SectionFiles};
-}

@@ -117,12 +117,17 @@ func (c *Client) log() *slog.Logger {
 
 // Lookup returns the state of a transaction or saga, for example after an [UnknownError].
 func (c *Client) Lookup(ctx context.Context, xid XID) (Status, error) {
+	reply, err := c.get(ctx, xid)
+	return readStatus(reply), err
+}
+
+func (c *Client) get(ctx context.Context, xid XID) (*pb.TransactionStatus, error) {
 	reply := &pb.TransactionStatus{}
 	call := rpc.Call{Method: pb.Transactions_Get_FullMethodName, Request: &pb.GetRequest{Xid: xid[:]}, Reply: reply}
 	if err := c.caller.Call(ctx, call); err != nil {
-		return Status{}, publicError(xid, err)
+		return nil, publicError(xid, err)
 	}
-	return readStatus(reply), nil
+	return reply, nil
 }
 
 // Abort aborts a transaction or saga unless it has committed, and returns the recorded outcome.

@@ -32,7 +32,7 @@ const (
 //
 // If ctx ends before a database is prepared, the transaction is aborted. After that, Commit goes on without ctx.
 func (t *Tx) Commit(ctx context.Context) error {
-	if err := t.check(); err != nil {
+	if err := t.checkOwner(); err != nil {
 		return err
 	}
 	t.end.Lock()
@@ -40,23 +40,27 @@ func (t *Tx) Commit(ctx context.Context) error {
 	isFirst, fault := t.close()
 	if isFirst {
 		defer t.client.finish()
-		if fault = cmp.Or(fault, ctx.Err()); fault != nil {
+		if fault = cmp.Or(fault, ctx.Err()); fault == nil {
+			fault = t.client.commitReceipts(ctx, t.scope.called.receipts)
+		}
+		if fault != nil {
 			t.abandon(ctx, fault)
 		}
 	}
 	if t.isFinal {
 		return t.result
 	}
-	defer t.releaseKey()
-	release := func() {}
-	if len(t.local) > 0 {
+	defer t.releaseHold()
+	release, hasDatabases := func() {}, len(t.local)+len(t.scope.called.branches) > 0
+	if hasDatabases {
 		release = t.client.caller.Hold(t.own.ID)
 		defer release()
 	}
 	if isFirst {
 		t.prepare(ctx)
+		t.request = t.listBranches()
 	}
-	if isFirst && len(t.local) > 0 {
+	if isFirst && hasDatabases {
 		ctx = context.WithoutCancel(ctx)
 	}
 	reply, err := t.decide(ctx, isFirst)
@@ -78,13 +82,13 @@ func (t *Tx) Commit(ctx context.Context) error {
 // Rollback aborts the transaction, also if ctx has ended. After Commit or Rollback it only returns [ErrTxDone].
 // It returns a [HeuristicError] if the application has ended a branch through pgx's Conn, or if a table has ignored the rollback.
 func (t *Tx) Rollback(ctx context.Context) error {
-	if err := t.check(); err != nil {
+	if err := t.checkOwner(); err != nil {
 		return err
 	}
 	return t.rollback(ctx, errors.New("the application rolled back"))
 }
 
-func (t *Tx) rollback(ctx context.Context, cause error) error {
+func (t *transaction) rollback(ctx context.Context, cause error) error {
 	t.end.Lock()
 	defer t.end.Unlock()
 	if isFirst, _ := t.close(); !isFirst {
@@ -98,45 +102,63 @@ func (t *Tx) rollback(ctx context.Context, cause error) error {
 	return nil
 }
 
-// abandon ends a transaction that has prepared nothing, and so needs no decision.
-func (t *Tx) abandon(ctx context.Context, cause error) {
-	defer t.releaseKey()
+// abandon ends a transaction whose own branches are not prepared, and so need no decision.
+func (t *transaction) abandon(ctx context.Context, cause error) {
+	defer t.releaseHold()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), settleTimeout)
 	defer cancel()
+	damage := t.rollBackBranches(ctx)
+	aborted := &AbortedError{XID: t.scope.xid, Code: "ROLLBACK", Reason: fmt.Sprint(cause), cause: cause}
+	if transient := t.findTransient(cause); transient != nil && !mayHaveCommitted(cause) {
+		aborted.SourceCode, aborted.Retryable = db.Reason(transient).SourceCode, true
+	}
+	t.isFinal, t.result = true, aborted
+	if t.own.WasSent() || t.mayBeInterrupted() {
+		damage = append(damage, t.recordAbort(ctx, aborted)...)
+	}
+	if damage != nil {
+		t.result, t.wasAbortedBefore = &HeuristicError{t.scope.xid, false, damage}, false
+	}
+}
+
+// rollBackBranches describes the work that may be committed all the same, also in called services.
+func (t *transaction) rollBackBranches(ctx context.Context) (damage []string) {
 	t.eachBranch(func(b *localBranch) {
-		if b.WasEndedByApplication(ctx) {
+		if b.Vote == nil && b.WasEndedByApplication(ctx) || errors.Is(b.Cause, db.ErrEnded) {
 			b.settlement = pb.Settlement_HEURISTIC_HAZARD
 		}
 		b.isLost = b.Settle(ctx, false) == db.Unreached
 	})
-	reason := fmt.Sprint(cause)
-	t.isFinal, t.result = true, &AbortedError{XID: t.XID(), Code: "ROLLBACK", Reason: reason, cause: cause}
-	var ended []string
 	for _, b := range t.local {
 		if b.settlement != 0 {
-			ended = append(ended, b.resource+": "+db.ErrEnded.Error())
-		} else if damage := b.Damage(); damage != "" {
-			ended = append(ended, damage)
+			damage = append(damage, b.resource+": "+db.ErrEnded.Error())
+		} else if kept := b.Damage(); kept != "" {
+			damage = append(damage, kept)
 		}
 	}
-	if ended != nil {
-		t.result = &HeuristicError{t.XID(), false, ended}
-	}
-	isNamed := slices.ContainsFunc(t.local, (*localBranch).IsNamed)
-	if !t.own.WasSent() && !isNamed {
-		return
-	}
-	if !t.own.WasSent() && db.Find(cause, db.IsInterruption) == nil {
+	return append(damage, t.scope.called.damage...)
+}
+
+// mayBeInterrupted reports whether the cluster can cancel statements of the transaction, here or in a service.
+func (t *transaction) mayBeInterrupted() bool {
+	return t.hasCalls || slices.ContainsFunc(t.local, (*localBranch).IsNamed)
+}
+
+// recordAbort frees the key, and the locks of services. If its call gets lost, the end of the holds does. An earlier abort becomes
+// the result.
+func (t *transaction) recordAbort(ctx context.Context, aborted *AbortedError) (damage []string) {
+	if !t.own.WasSent() && db.Find(aborted.cause, db.IsInterruption) == nil {
+		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, handshakeTimeout)
 		defer cancel()
 	}
-	// It frees the key. If it gets lost, the end of the holds does.
-	reply, err := t.client.decide(ctx, t.XID(), rollbackCall(t.XID(), reason, t.own))
+	reply, err := t.client.abortWith(ctx, t.scope.called.branches, aborted, t.own)
 	t.endKeeping(err == nil)
-	if logged := readStatus(reply).Aborted; isNamed && ended == nil && logged != nil && !isOwnRollback(logged, reason) {
-		logged.cause = cause
+	if logged := readStatus(reply).Aborted; t.mayBeInterrupted() && logged != nil && !isOwnRollback(logged, aborted.Reason) {
+		logged.cause = aborted.cause
 		t.result, t.wasAbortedBefore = logged, true
 	}
+	return t.awaitCalled(ctx, reply)
 }
 
 // isOwnRollback compares the texts, because an operator's cancel has the same code.
@@ -147,13 +169,13 @@ func isOwnRollback(logged *AbortedError, reason string) bool {
 	return logged.Code == "ROLLBACK" && (logged.Reason == hidden || strings.HasPrefix(own, logged.Reason))
 }
 
-func (t *Tx) endKeeping(hasReply bool) {
+func (t *transaction) endKeeping(hasReply bool) {
 	for _, b := range t.local {
 		b.EndKeeping(hasReply)
 	}
 }
 
-func (t *Tx) eachBranch(work func(*localBranch)) {
+func (t *transaction) eachBranch(work func(*localBranch)) {
 	var others sync.WaitGroup
 	defer others.Wait()
 	for i, b := range slices.Backward(t.local) {
@@ -165,7 +187,7 @@ func (t *Tx) eachBranch(work func(*localBranch)) {
 	}
 }
 
-func (t *Tx) prepare(ctx context.Context) {
+func (t *transaction) prepare(ctx context.Context) {
 	// No branch is prepared while the application can still hold up another.
 	t.eachBranch(func(b *localBranch) { b.Seal() })
 	timeout := cmp.Or(t.options.voteTimeout, defaultPrepareTimeout)
@@ -194,18 +216,25 @@ func (t *Tx) prepare(ctx context.Context) {
 		}
 	}
 	others.Wait()
-	t.request = &pb.CommitRequest{Xid: t.own.ID[:], Branches: t.remote, VoteTimeoutMs: millis(t.options.voteTimeout)}
 	for _, b := range t.local {
-		t.request.Branches, t.cause = append(t.request.Branches, b.Vote), cmp.Or(t.cause, b.Cause)
+		t.cause = cmp.Or(t.cause, b.Cause)
 	}
-	slices.SortFunc(t.request.Branches, func(a, b *pb.Branch) int { return cmp.Compare(a.Number, b.Number) })
+}
+
+func (t *transaction) listBranches() *pb.CommitRequest {
+	branches := slices.Concat(t.remote, t.scope.called.branches)
+	for _, b := range t.local {
+		branches = append(branches, b.Vote)
+	}
+	slices.SortFunc(branches, func(a, b *pb.Branch) int { return cmp.Compare(a.Number, b.Number) })
+	return &pb.CommitRequest{Xid: t.own.ID[:], Branches: branches, VoteTimeoutMs: millis(t.options.voteTimeout)}
 }
 
 // decide returns an outcome or an UnknownError.
-func (t *Tx) decide(ctx context.Context, isFirst bool) (*pb.TransactionStatus, error) {
+func (t *transaction) decide(ctx context.Context, isFirst bool) (*pb.TransactionStatus, error) {
 	within := cmp.Or(t.options.voteTimeout, defaultVoteTimeout)
 	call := rpc.Call{Method: pb.Transactions_Commit_FullMethodName, Request: t.request, Within: within, Own: t.own}
-	reply, err := t.client.decide(ctx, t.XID(), call)
+	reply, err := t.client.decide(ctx, t.scope.xid, call)
 	var refused *RefusedError
 	if !errors.As(err, &refused) {
 		return reply, err
@@ -213,20 +242,20 @@ func (t *Tx) decide(ctx context.Context, isFirst bool) (*pb.TransactionStatus, e
 	t.cause = refused
 	why := &pb.Reason{Code: refused.Code, Text: "its commit was refused: " + refused.Reason, Retryable: refused.Code == "OVERLOADED"}
 	// The abort has to be recorded before a prepared branch rolls back.
-	reply, err = t.client.decide(ctx, t.XID(), rollbackCall(t.XID(), why.Text, t.own))
+	reply, err = t.client.decide(ctx, t.scope.xid, rollbackCall(t.scope.xid, why.Text, t.own))
 	if err != nil && isFirst && len(t.local) == 0 && !t.own.MayHaveRun() {
 		reply = &pb.TransactionStatus{Xid: t.own.ID[:], Outcome: pb.Outcome_ABORTED}
 	}
 	// It may have committed with other branches than these.
 	if reply.GetOutcome() != pb.Outcome_ABORTED {
-		return nil, &UnknownError{t.XID(), errors.New(why.Text)}
+		return nil, &UnknownError{t.scope.xid, errors.New(why.Text)}
 	}
 	reply.Reason = why
 	return reply, nil
 }
 
 // settle applies the outcome, and reports that, so that the cluster need not call the databases.
-func (t *Tx) settle(ctx context.Context, reply *pb.TransactionStatus) {
+func (t *transaction) settle(ctx context.Context, reply *pb.TransactionStatus) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), settleTimeout)
 	defer cancel()
 	commits := reply.Outcome == pb.Outcome_COMMITTED
@@ -240,7 +269,7 @@ func (t *Tx) settle(ctx context.Context, reply *pb.TransactionStatus) {
 		b.ending = cmp.Or(b.ending, b.Settle(ctx, commits))
 		if commits && b.Vote.Vote == pb.Vote_READ_ONLY && b.ending != db.AsDecided {
 			t.client.log().Warn("verdict: a branch that wrote no rows could not commit, so its notifications may be lost",
-				"xid", t.XID(), "resource", b.Vote.Resource)
+				"xid", t.scope.xid, "resource", b.Vote.Resource)
 		}
 	})
 	report := &pb.ReportSettledRequest{Xid: t.own.ID[:]}
@@ -265,7 +294,7 @@ func isSettled(reply *pb.TransactionStatus, number uint32) bool {
 }
 
 // checkEnds finds out how the prepared branches have ended that this process could not end. The cluster reads their evidence.
-func (t *Tx) checkEnds(ctx context.Context, reply *pb.TransactionStatus) error {
+func (t *transaction) checkEnds(ctx context.Context, reply *pb.TransactionStatus) error {
 	commits := reply.Outcome == pb.Outcome_COMMITTED
 	if !t.recordSettlements(commits, reply) {
 		ctx, cancel := context.WithTimeout(ctx, evidenceTimeout)
@@ -276,7 +305,7 @@ func (t *Tx) checkEnds(ctx context.Context, reply *pb.TransactionStatus) error {
 			rpc.Sleep(ctx, 100*time.Millisecond)
 		}
 	}
-	var against []string
+	against := t.awaitCalled(ctx, reply)
 	var unknown error
 	for _, b := range t.local {
 		if damage := b.Damage(); damage != "" {
@@ -285,17 +314,17 @@ func (t *Tx) checkEnds(ctx context.Context, reply *pb.TransactionStatus) error {
 			against = append(against, b.Vote.Resource+": "+b.settlement.String())
 		} else if b.settlement == 0 && b.ending == db.Missing {
 			text := "it is decided as %v, but its branch at %s is no longer prepared, and nothing shows yet how it ended"
-			unknown = &UnknownError{t.XID(), fmt.Errorf(text, reply.Outcome, b.Vote.Resource)}
+			unknown = &UnknownError{t.scope.xid, fmt.Errorf(text, reply.Outcome, b.Vote.Resource)}
 		}
 	}
 	if against != nil {
-		return &HeuristicError{t.XID(), commits, against}
+		return &HeuristicError{t.scope.xid, commits, against}
 	}
 	return unknown
 }
 
 // recordSettlements keeps the first of each branch, because an operator may have the cluster forget a heuristic outcome.
-func (t *Tx) recordSettlements(commits bool, status *pb.TransactionStatus) (hasAll bool) {
+func (t *transaction) recordSettlements(commits bool, status *pb.TransactionStatus) (hasAll bool) {
 	for _, b := range t.local {
 		// The cluster has no record of a branch whose vote came after the abort.
 		if b.ending == db.FoundCommitted && !commits {

@@ -14,6 +14,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"verdict/internal/rpc"
 )
@@ -104,8 +105,14 @@ func LoadTLS(caFile, certFile, keyFile, serverName string) (*tls.Config, error) 
 	return config, nil
 }
 
-// readPEM drops the byte-order mark that editors on Windows add.
+// readPEM drops the byte-order marks that editors on Windows add. A file that was joined from several has them in the middle.
 func readPEM(file string) ([]byte, error) {
 	data, err := os.ReadFile(file)
-	return bytes.TrimPrefix(data, []byte("\ufeff")), err
+	if err != nil {
+		return nil, err
+	}
+	if !utf8.Valid(data) {
+		return nil, fmt.Errorf("%s is not UTF-8", file)
+	}
+	return bytes.ReplaceAll(data, []byte("\ufeff"), nil), nil
 }

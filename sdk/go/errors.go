@@ -14,7 +14,7 @@ var (
 	// ErrClosed is returned after the Close of a client or server.
 	ErrClosed = rpc.ErrClosed
 	// ErrTxDone is returned for work in a transaction after its Commit or Rollback.
-	ErrTxDone = errors.New("verdict: Commit or Rollback has already been called")
+	ErrTxDone = errors.New("verdict: the transaction has ended: finish the work before the commit or the reply, or use Independent")
 
 	errExpired = errors.New("it is older than the outcomes that the cluster keeps")
 )

@@ -1,9 +1,9 @@
 package verdict
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
-	"fmt"
 	"regexp"
 	"time"
 
@@ -69,30 +69,25 @@ func (r *Resource[T]) Enlist(ctx context.Context, tx *Tx, options *sql.TxOptions
 	if err := r.check(); err != nil {
 		return branch, err
 	}
-	b, err := tx.branchIn(ctx, r.name, r.pool, options, func(ctx context.Context, number uint32, options sql.TxOptions) (*db.Branch, error) {
-		cluster, err := tx.client.clusterID(ctx)
-		if err != nil {
-			return nil, err
-		}
-		name := db.Name{Cluster: cluster, XID: tx.XID(), Number: number, Resource: r.name}
-		name.IsShown = tx.client.allowsNames && tx.client.caller.ReadsNames.Load()
-		name.SendsOrigin = tx.client.caller.ReadsOrigins.Load()
-		return r.pool.Begin(ctx, name, options, func(at db.Location) error { return tx.client.checkDatabase(ctx, r.name, at) })
-	})
+	b, err := tx.branchIn(ctx, r.name, r.pool, *cmp.Or(options, &sql.TxOptions{}))
 	if err != nil {
-		return branch, fmt.Errorf("cannot enlist %s: %w", r.name, err)
+		return branch, err
+	}
+	if options != nil && *options != b.options {
+		return branch, invalid("the branch in %s has begun with other options", r.name)
 	}
 	return b.Tx.(T), nil
 }
 
 // checkDatabase refuses a connection to another database than the resource's. The cluster could not settle a branch there.
 func (c *Client) checkDatabase(ctx context.Context, resource string, at db.Location) error {
-	key := [3]string{resource, at.Database, at.Server}
+	key := [4]string{resource, at.Database, at.Server, at.Login}
 	if until, ok := c.checked.Load(key); ok && (until == nil || time.Now().Before(until.(time.Time))) {
 		return nil
 	}
-	request, reply := &pb.CheckDatabaseRequest{Resource: resource, Database: at.Database, Server: at.Server}, &pb.CheckDatabaseResponse{}
-	call := rpc.Call{Method: pb.Databases_CheckDatabase_FullMethodName, Request: request, Reply: reply, IsOptional: true}
+	request := &pb.CheckDatabaseRequest{Resource: resource, Database: at.Database, Server: at.Server, Login: at.Login}
+	reply := &pb.CheckDatabaseResponse{}
+	call := rpc.Call{Method: pb.Databases_CheckDatabase_FullMethodName, Request: request, Reply: reply}
 	switch err := publicError(XID{}, c.caller.Call(ctx, call)); {
 	case err != nil:
 		return err

@@ -1,6 +1,7 @@
 package verdict
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,7 +25,7 @@ func WithAttempts(attempts int) TxOption {
 // of work must be safe to repeat.
 //
 // [WithTimeout] limits each attempt, and the deadline of ctx all together. Retrying returns the error of the last attempt, also
-// if ctx ends during a pause.
+// if ctx ends during a pause. If it joins a transaction, it calls work once: the outermost Retrying repeats all.
 func (c *Client) Retrying(ctx context.Context, work func(context.Context, *Tx) error, options ...TxOption) error {
 	all, attempts := readOptions(options), defaultAttempts
 	if all.attempts != nil {
@@ -34,6 +35,9 @@ func (c *Client) Retrying(ctx context.Context, work func(context.Context, *Tx) e
 		return invalid("the function is nil")
 	} else if attempts < 1 {
 		return invalid("the number of attempts must be at least 1, not %d", attempts)
+	}
+	if s := scopeToJoin(ctx, all); s != nil {
+		return c.runWithin(ctx, s, work, all)
 	}
 	for attempt := 1; ; attempt++ {
 		tx, err := c.beginWith(ctx, all)
@@ -58,30 +62,27 @@ func mayHaveCommitted(err error) bool {
 	return errors.As(err, new(*UnknownError)) || errors.As(err, new(*HeuristicError)) || errors.Is(err, db.ErrEnded)
 }
 
-// explain follows the rollback after an error of work. It completes the result, and returns the error for the caller.
-func (t *Tx) explain(cause error) error {
+// explain follows the rollback after an error of work. It returns the error for the caller.
+func (t *transaction) explain(cause error) error {
 	t.end.Lock()
 	defer t.end.Unlock()
-	before, ok := t.result.(*AbortedError)
+	aborted, ok := t.result.(*AbortedError)
 	if !ok || t.request != nil || mayHaveCommitted(cause) {
 		return cause
 	}
-	aborted := *before
-	aborted.cause = cause
-	if t.wasAbortedBefore && db.Find(cause, db.IsInterruption) != nil {
-		t.result = &aborted
+	wasInterrupted := t.wasAbortedBefore && db.Find(cause, db.IsInterruption) != nil
+	if wasInterrupted || isFailedCall(t.scope.close()) {
+		explained := *aborted
+		explained.cause = cause
+		t.result = &explained
 		return t.result
-	}
-	if transient := t.findTransient(cause); !t.wasAbortedBefore && transient != nil {
-		aborted.SourceCode, aborted.Retryable = db.Reason(transient).SourceCode, true
-		t.result = &aborted
 	}
 	return cause
 }
 
-// findTransient returns the driver's error within err that a new transaction may not meet, or nil.
-func (t *Tx) findTransient(err error) error {
-	if conflict := db.Find(err, db.IsContention); conflict != nil {
+// findTransient returns the error of a driver or a service within err that a new transaction may not meet, or nil.
+func (t *transaction) findTransient(err error) error {
+	if conflict := cmp.Or(db.Find(err, isConflictInService), db.Find(err, db.IsContention)); conflict != nil {
 		return conflict
 	}
 	// A call to a service fails with the same errors as a lost branch, and the drivers close a connection when a context ends.
@@ -93,7 +94,7 @@ func (t *Tx) findTransient(err error) error {
 }
 
 // mayRepeatAfter returns the error of an attempt. It adds the reason to one that looks retryable and is not.
-func (t *Tx) mayRepeatAfter(err error) (bool, error) {
+func (t *transaction) mayRepeatAfter(err error) (bool, error) {
 	t.end.Lock()
 	defer t.end.Unlock()
 	looksRetryable := isRetryableAbort(t.result) && errors.Is(err, t.result) || t.findTransient(err) != nil

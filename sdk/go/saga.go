@@ -205,7 +205,7 @@ func (s *Saga) send(ctx context.Context, when pb.ReplyWhen) (Status, error) {
 	}
 	call := rpc.Call{Method: pb.Transactions_RunSaga_FullMethodName, Request: plan, Reply: reply, Own: s.own}
 	if s.references != nil {
-		call.Method, call.IsOptional = pb.WebSteps_RunSaga_FullMethodName, true
+		call.Method = pb.WebSteps_RunSaga_FullMethodName
 		call.Request = &pb.WebSagaRequest{Saga: plan, KeepAborted: o.KeepAborted, References: s.references}
 	} else if o.KeepAborted {
 		call.Method, call.Request = pb.Sagas_Run_FullMethodName, &pb.SagaRequest{Saga: plan, KeepAborted: true}

@@ -5,6 +5,8 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
+	"math/rand/v2"
 	"runtime"
 	"slices"
 	"sync"
@@ -16,7 +18,13 @@ import (
 	pb "verdict/v1"
 )
 
-const maxPayload = 4096
+const (
+	maxPayload = 4096
+	// The range of the numbers that a called service gives its branches in databases.
+	firstRandomNumber, endOfRandomNumbers = 1 << 16, 1 << 31
+)
+
+var errAttempts = invalid("WithAttempts is only for Retrying")
 
 // A TxOption configures a transaction.
 type TxOption func(*txOptions)
@@ -24,6 +32,7 @@ type TxOption func(*txOptions)
 type txOptions struct {
 	key                  string
 	hasKey               bool
+	isIndependent        bool
 	timeout, voteTimeout time.Duration
 	attempts             *int
 }
@@ -56,17 +65,25 @@ func WithVoteTimeout(timeout time.Duration) TxOption {
 
 // A Tx is a transaction over databases and participants. It is safe for concurrent use.
 type Tx struct {
+	*transaction
+	// Whether it is that of a Run which has joined the transaction.
+	isInner bool
+}
+
+// A transaction has the branches of this process. In a called service, it has neither own nor options.
+type transaction struct {
 	client  *Client
 	own     *rpc.OwnXID
 	options txOptions
 	scope   *scope
-	// releaseKey ends the holds that began with the key. The next request may then take it.
-	releaseKey func()
 
 	mu       sync.Mutex
 	remote   []*pb.Branch
 	local    []*localBranch
 	isEnding bool
+	hasCalls bool
+	// It ends the holds that began with the key or the first call. Nil without them.
+	endHolds func()
 
 	// end is held during Commit and Rollback, and guards the fields below.
 	end sync.Mutex
@@ -97,14 +114,23 @@ type localBranch struct {
 }
 
 // Run calls work in a new transaction, and returns nil only if that commits. After an error or a panic of work it rolls
-// back, and passes that on. Otherwise it returns what [Tx.Commit] does. A Run within another one is independent of it.
+// back, and passes that on. Otherwise it returns what [Tx.Commit] does.
 //
-// If the cluster has caused the error of work, as in a deadlock, an [AbortedError] wraps that.
+// If the cluster or a failed call to a service has caused the error of work, as in a deadlock, an [AbortedError] wraps that.
+//
+// If ctx has a transaction, from another Run or from a caller, Run joins it, unless you pass [Independent]. The timeouts are then
+// those of that transaction, nil means only that it can still commit, and an error aborts it.
 func (c *Client) Run(ctx context.Context, work func(context.Context, *Tx) error, options ...TxOption) error {
+	all := readOptions(options)
 	if work == nil {
 		return invalid("the function is nil")
+	} else if all.attempts != nil {
+		return errAttempts
 	}
-	tx, err := c.Begin(ctx, options...)
+	if s := scopeToJoin(ctx, all); s != nil {
+		return c.runWithin(ctx, s, work, all)
+	}
+	tx, err := c.beginWith(ctx, all)
 	if err != nil {
 		return err
 	}
@@ -112,8 +138,10 @@ func (c *Client) Run(ctx context.Context, work func(context.Context, *Tx) error,
 }
 
 func (t *Tx) run(ctx context.Context, work func(context.Context, *Tx) error) error {
-	defer t.rollback(ctx, errors.New("the application's function did not return"))
+	defer t.rollback(ctx, errNoReturn)
+	defer t.scope.occupyGoroutine()()
 	if cause := work(t.Context(ctx), t); cause != nil {
+		cause = t.scope.withFailedCall(cause)
 		if err := t.rollback(ctx, cause); errors.As(err, new(*HeuristicError)) {
 			return errors.Join(cause, err)
 		}
@@ -123,16 +151,22 @@ func (t *Tx) run(ctx context.Context, work func(context.Context, *Tx) error) err
 }
 
 // Begin starts a transaction that must end with Commit or Rollback, also if ctx ends first. Prefer [Client.Run].
+// It never joins a transaction, so in a called service it needs [Independent].
 func (c *Client) Begin(ctx context.Context, options ...TxOption) (*Tx, error) {
 	all := readOptions(options)
 	if all.attempts != nil {
-		return nil, invalid("WithAttempts is only for Retrying")
+		return nil, errAttempts
 	}
 	return c.beginWith(ctx, all)
 }
 
 func (c *Client) beginWith(ctx context.Context, options txOptions) (*Tx, error) {
-	t := &Tx{client: c, options: options, releaseKey: func() {}}
+	if !options.isIndependent {
+		if err := refuseWithinRequest(ctx); err != nil {
+			return nil, err
+		}
+	}
+	t := &transaction{client: c, options: options}
 	if t.options.hasKey && t.options.key == "" {
 		return nil, invalid("the key is empty, so it would not prevent a second commit")
 	}
@@ -150,7 +184,7 @@ func (c *Client) beginWith(ctx context.Context, options txOptions) (*Tx, error) 
 		c.finish()
 		return nil, err
 	}
-	return t, nil
+	return &Tx{transaction: t}, nil
 }
 
 func isFrozen(err error) bool {
@@ -158,50 +192,75 @@ func isFrozen(err error) bool {
 	return errors.As(err, &aborted) && aborted.Code == "FROZEN"
 }
 
-func (t *Tx) begin(ctx context.Context) (err error) {
+func (t *transaction) begin(ctx context.Context) (err error) {
 	registers := t.options.hasKey || t.options.timeout != 0
 	if !registers {
 		t.client.caller.LearnDate(ctx)
 	}
 	t.own = rpc.NewOwnXID(xids.Marked(t.client.caller.Clock.NowMs(), xids.Random()))
-	t.scope = &scope{xid: t.own.ID, tx: t}
+	t.scope = &scope{xid: t.own.ID, own: t}
+	if t.options.timeout != 0 {
+		t.scope.deadline = time.Now().Add(t.options.timeout)
+	}
 	if !registers {
 		return nil
 	}
 	request := &pb.BeginRequest{Xid: t.own.ID[:], Key: t.options.key, TimeoutMs: millis(t.options.timeout)}
 	if t.options.hasKey {
 		request.SendsHolds = true
-		t.holdKey()
+		t.hold()
 		defer func() {
 			if err != nil {
-				t.releaseKey()
+				t.releaseHold()
 			}
 		}()
 	}
 	reply := &pb.TransactionStatus{}
 	call := rpc.Call{Method: pb.Transactions_Begin_FullMethodName, Request: request, Reply: reply, Own: t.own}
-	if err := publicError(t.XID(), t.client.caller.Call(ctx, call)); err != nil {
+	if err := publicError(t.scope.xid, t.client.caller.Call(ctx, call)); err != nil {
 		if errors.As(err, new(*UnknownError)) && t.own.WasSent() {
 			// Otherwise the key could stay taken until the timeout.
-			t.client.report(rollbackCall(t.XID(), "its begin had no reply", t.own))
+			t.client.report(rollbackCall(t.scope.xid, "its begin had no reply", t.own))
 		}
 		return err
 	}
 	status := readStatus(reply)
-	if status.XID != t.XID() {
+	if status.XID != t.scope.xid {
 		return &ExistingError{status}
 	}
 	return status.abortError()
 }
 
-// holdKey lasts until the outcome, or until the application has dropped the transaction.
-func (t *Tx) holdKey() {
+// hold lasts until the outcome, or until the application has dropped the transaction.
+func (t *transaction) hold() {
+	if t.endHolds != nil {
+		return
+	}
 	release := t.client.caller.Hold(t.own.ID)
 	cleanup := runtime.AddCleanup(t, func(release func()) { release() }, release)
-	t.releaseKey = func() {
+	t.endHolds = func() {
 		cleanup.Stop()
 		release()
 	}
+}
+
+func (t *transaction) releaseHold() {
+	if t.endHolds != nil {
+		t.endHolds()
+		t.endHolds = nil
+	}
+}
+
+// expectServices precedes a call. Without holds, the cluster would roll back what the service prepares.
+func (t *transaction) expectServices() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.isEnding {
+		return ErrTxDone
+	}
+	t.hasCalls = true
+	t.hold()
+	return t.own.BeginAttempt()
 }
 
 // XID returns the id with which any process can look the transaction up.
@@ -209,12 +268,12 @@ func (t *Tx) XID() XID {
 	if t.check() != nil {
 		return XID{}
 	}
-	return t.own.ID
+	return t.scope.xid
 }
 
 func (t *Tx) check() error {
-	if t == nil || t.client == nil {
-		return invalid("this needs a transaction from Run or Begin. A called service has none, and uses Join")
+	if t == nil || t.transaction == nil {
+		return invalid("this needs a transaction from Run or Begin. A called service uses Join, or calls Run")
 	}
 	return nil
 }
@@ -230,8 +289,7 @@ func (t *Tx) Add(resource string, payload any) error {
 	defer t.mu.Unlock()
 	number, numberErr := t.scope.nextNumber()
 	if err = cmp.Or(numberErr, err); err != nil {
-		t.scope.fail(err)
-		return err
+		return t.scope.fail(err)
 	}
 	t.remote = append(t.remote, &pb.Branch{Number: number, Resource: resource, Payload: data})
 	return nil
@@ -247,39 +305,69 @@ func encodePayload(resource string, payload any) ([]byte, error) {
 	return data, nil
 }
 
-// branchIn returns the transaction's branch in a pool, which the first caller begins.
-func (t *Tx) branchIn(
-	ctx context.Context, resource string, pool *db.Pool, options *sql.TxOptions,
-	begin func(context.Context, uint32, sql.TxOptions) (*db.Branch, error),
-) (*db.Branch, error) {
+// branchIn returns the transaction's branch in a pool. The first caller begins it, with its options.
+func (t *transaction) branchIn(ctx context.Context, resource string, pool *db.Pool, options sql.TxOptions) (_ *localBranch, err error) {
+	defer func() {
+		if err != nil {
+			err = fmt.Errorf("cannot enlist %s: %w", resource, err)
+		}
+	}()
 	t.mu.Lock()
 	for _, b := range t.local {
 		if b.resource == resource && b.pool.IsSame(pool) && !t.isEnding {
 			t.mu.Unlock()
-			if <-b.begun; options != nil && *options != b.options {
-				return nil, invalid("the branch has begun with other options")
-			}
-			return b.Branch, b.err
+			<-b.begun
+			return b, b.err
 		}
 	}
-	number, err := t.scope.nextNumber()
+	number, err := t.numberBranch()
 	if err != nil {
 		t.mu.Unlock()
 		return nil, err
 	}
-	b := &localBranch{resource: resource, pool: pool, options: *cmp.Or(options, &sql.TxOptions{}), begun: make(chan struct{})}
+	b := &localBranch{resource: resource, pool: pool, options: options, begun: make(chan struct{})}
 	ctx, b.cancelBegin = context.WithCancel(ctx)
 	defer b.cancelBegin()
 	t.local = append(t.local, b)
 	t.mu.Unlock()
 	defer close(b.begun)
 	b.err = errors.New("verdict: the driver has panicked")
-	b.Branch, b.err = begin(ctx, number, b.options)
-	return b.Branch, b.err
+	b.Branch, b.err = t.beginBranch(ctx, b, number)
+	return b, b.err
 }
 
-// close accepts no more branches. fault is why the transaction must not commit.
-func (t *Tx) close() (isFirst bool, fault error) {
+// numberBranch is random in a service. A proxy may repeat a request, and the copies must not share the name of a branch.
+func (t *transaction) numberBranch() (uint32, error) {
+	if t.scope.request == nil {
+		return t.scope.nextNumber()
+	}
+	return firstRandomNumber + rand.Uint32N(endOfRandomNumbers-firstRandomNumber), t.scope.checkOpen()
+}
+
+func (t *transaction) beginBranch(ctx context.Context, b *localBranch, number uint32) (*db.Branch, error) {
+	cluster, err := t.client.clusterID(ctx)
+	if err != nil {
+		return nil, err
+	}
+	name := db.Name{
+		Cluster: cluster, XID: t.scope.xid, Number: number, Resource: b.resource,
+		IsShown: t.client.allowsNames, IsOfService: t.scope.request != nil,
+	}
+	return b.pool.Begin(ctx, name, b.options, func(at db.Location) error { return t.client.checkDatabase(ctx, b.resource, at) })
+}
+
+// close accepts no more branches, and no statements of pools that join. fault is why the transaction must not commit.
+func (t *transaction) close() (isFirst bool, fault error) {
+	if isFirst, fault = t.closeList(); isFirst {
+		// This waits for a running statement. Its callbacks may ask for a branch, so no lock is held.
+		for _, b := range t.local {
+			fault = cmp.Or(fault, b.Shared.Close())
+		}
+	}
+	return isFirst, fault
+}
+
+func (t *transaction) closeList() (isFirst bool, fault error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.isEnding {

@@ -38,17 +38,14 @@ func TestContextVectors(t *testing.T) {
 	}
 	written := vectors.Read[[]vector](t, "context", "written")
 	for _, v := range written {
-		var sent [][2]string
-		position{&scope{xid: v.XID}, v.Branch}.send(func(xid, branch string) error {
-			sent = [][2]string{{xidHeader, xid}, {branchHeader, branch}}
-			return nil
-		})
-		if !slices.Equal(sent, v.Headers) {
-			t.Error(v, sent)
+		call := &outgoingCall{scope: &scope{xid: v.XID, request: &request{}}, number: v.Branch, isRepeatable: true}
+		err := call.makeHeaders(t.Context())
+		if sent := [][2]string{{xidHeader, call.headers[xidHeader]}, {branchHeader, call.headers[branchHeader]}}; !slices.Equal(sent, v.Headers) {
+			t.Error(v, sent, err)
 		}
 	}
 	for _, v := range append(written, vectors.Read[[]vector](t, "context", "read")...) {
-		if s, _ := serve(v.Headers); s == nil || s.xid != v.XID || s.branch != v.Branch {
+		if s, _ := serve(v.Headers); s == nil || s.xid != v.XID || s.request.path != v.Branch {
 			t.Error(v, s)
 		}
 	}

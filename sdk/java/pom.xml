@@ -32,6 +32,8 @@
     <maven.test.skip>true</maven.test.skip>
     <!-- The top of the repository. Modules in tests/ are one folder deeper, and set it themselves. -->
     <checkout>${project.basedir}/../../..</checkout>
+    <!-- The plugins for sources and Javadoc add a folder of resources with this name to their jars too. -->
+    <shared.resources>${project.build.directory}/maven-shared-archive-resources</shared.resources>
     <!-- Each module for users sets the name that Java derives from its jar's file, which programs may already require. -->
     <module.name>verdict.tests</module.name>
     <checkstyle.version>12.3.1</checkstyle.version>
@@ -97,6 +99,14 @@
   </dependencyManagement>
 
   <build>
+    <resources>
+      <resource>
+        <directory>src/main/resources</directory>
+      </resource>
+      <resource>
+        <directory>${shared.resources}</directory>
+      </resource>
+    </resources>
     <pluginManagement>
       <plugins>
         <plugin>
@@ -126,15 +136,15 @@
           <artifactId>maven-resources-plugin</artifactId>
           <version>3.3.1</version>
           <executions>
-            <!-- Not among the module's resources: Checkstyle and IDEs read the whole folder of each of those. -->
+            <!-- A copy, because Checkstyle and IDEs read the whole folder of each resource. -->
             <execution>
               <id>licence</id>
-              <phase>process-resources</phase>
+              <phase>generate-resources</phase>
               <goals>
                 <goal>copy-resources</goal>
               </goals>
               <configuration>
-                <outputDirectory>${project.build.outputDirectory}/META-INF</outputDirectory>
+                <outputDirectory>${shared.resources}/META-INF</outputDirectory>
                 <resources>
                   <resource>
                     <directory>${checkout}</directory>
@@ -214,6 +224,8 @@
         <module>tests/clinic-boot4</module>
         <module>tests/differential-driver</module>
         <module>tests/scenario-driver</module>
+        <module>tests/service-program</module>
+        <module>tests/spring-cloud</module>
         <module>tests/verdict-spring-boot4-tests</module>
         <module>tests/verdict-test-servers</module>
       </modules>

@@ -18,4 +18,7 @@
 //! reflection belong to the `verdict` binary.
 
 #[doc(inline)]
-pub use verdict_engine::*;
+pub use verdict_engine::{
+    DatabaseOptions, Databases, Environment, GrpcTransport, History, LogOptions, MAX_MESSAGE_BYTES, Membership, Node,
+    Options, OptionsError, ParticipantAddress, Services, StartError, Transport, WatchOptions,
+};

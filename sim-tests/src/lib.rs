@@ -34,6 +34,7 @@ mod members;
 mod minority;
 mod names;
 pub mod network;
+mod old_folders;
 pub mod oracle;
 mod outage;
 pub mod overrides;

@@ -10,9 +10,8 @@ mod transaction;
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    BranchId, ClientVote, Conclusion, Instance, Key, ListedBranch, NewBranch, Outcome, Resolution, Rules, SagaPlan,
-    SessionName, SessionRef, Settlement, StepKind, Vote, Xid,
-    internal::{Command, VersionedEntry},
+    BranchId, ClientVote, Command, Conclusion, Instance, Key, ListedBranch, NewBranch, Outcome, Resolution, Rules,
+    SagaPlan, SessionName, SessionRef, Settlement, StepKind, VersionedEntry, Vote, Xid,
 };
 
 use self::time::Time;
@@ -100,6 +99,8 @@ impl Oracle {
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
             | Command::RecordServer(_) => {}
+            // No database of these runs has a former server.
+            Command::CheckOrigins { .. } => {}
             Command::Settled { items } => {
                 for item in items {
                     self.settled.push((index, item.branch));

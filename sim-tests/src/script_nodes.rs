@@ -4,6 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tonic::transport::Server;
 use verdict_client::{Clock, LogTime, Verdict, wire::millis};
+use verdict_engine::{Databases, Environment, History, Node, Options, Transport};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
@@ -14,7 +15,6 @@ use verdict_proto::{
     },
 };
 use verdict_raft_log::files::{Spawn, testing::SimDisk};
-use verdict_server::{Compatibility, Databases, Environment, History, Membership, Node, Options, Transport};
 
 use crate::history::now;
 
@@ -41,12 +41,11 @@ pub(crate) fn connect(nodes: impl Iterator<Item = u64>, seed: u64, ahead_ms: u64
 
 pub(crate) async fn serve_node(options: Options, disk: SimDisk, transport: Arc<dyn Transport>) {
     let log_driver = Spawn::Task { write: Duration::ZERO, sync: Duration::from_millis(2) };
-    serve_node_with(options, Compatibility::default(), (disk, log_driver), transport, (Databases::new(), None)).await;
+    serve_node_with(options, (disk, log_driver), transport, (Databases::new(), None)).await;
 }
 
 pub(crate) async fn serve_node_with(
     mut options: Options,
-    compatibility: Compatibility,
     (disk, log_driver): (SimDisk, Spawn),
     transport: Arc<dyn Transport>,
     (databases, history): (Databases, Option<Arc<dyn History>>),
@@ -62,7 +61,7 @@ pub(crate) async fn serve_node_with(
         databases,
         history,
     };
-    let started = Node::start_member(options, compatibility, Membership::default(), environment).await;
+    let started = Node::start(options, environment).await;
     let started = started.expect("nothing is wrong with its disk");
     let services = started.services();
     let served = Server::builder()

@@ -9,13 +9,13 @@ use std::{
 use madsim::runtime::NodeHandle;
 use parking_lot::Mutex;
 use tokio::time::sleep;
+use verdict_engine::{Participants, Transport};
 use verdict_participant::{
     NotAnswered, OnePhase, Prepare, Reservation, ResourceManager, Settle, Settled, Voted,
     memory::{Memory, MemoryService},
 };
 use verdict_protocol::{BranchId, Conclusion, ResourceName, StepOutput, StepResult};
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{Participants, Transport};
 
 /// How often the work with each payload was done and undone. The payload `work` only reserves until it is confirmed.
 #[derive(Clone, Debug, Default)]

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use crate::{
     bad_day, failovers,
     history::{Event, History, now},
-    members, minority, points,
+    members, minority, old_folders, points,
     randomness::stream,
     report::Report,
     restore, waiting, web,
@@ -32,6 +32,7 @@ fn all() -> Vec<Script> {
     let others = [restore::SCRIPT, members::SCRIPT];
     [
         bad_day::SCRIPTS.as_slice(),
+        &[old_folders::SCRIPT],
         &minority::SCRIPTS,
         &waiting::SCRIPTS,
         &web::SCRIPTS,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
-use verdict_protocol::internal::is_whole_table;
+use verdict_protocol::is_whole_table;
 
 use crate::{history::EventKind, plan::Host, situations, world::World};
 

@@ -73,7 +73,7 @@ test("each row says what its saga waits for, and until when", async () => {
   const row = (key) => cells.map((texts) => texts[keys.indexOf(key)]).join(" | ");
   assert.match(row("<b>trial</b>"), /^waiting for a timer \| pause 1 of 2 \| in 4 d/);
   assert.match(row("four eyes"), /^waiting for approval \| approval 1 of 2 \| in 1 d/);
-  assert.match(row("charge"), /^running failing \| payments 1 of 1status 503 details.*<h1>.* \| in 4 d/);
+  assert.match(row("charge"), /^running failing \| payments 1 of 1.*answered with status 503.*… details.*<h1>.* \| in 4 d/);
   assert.match(row("letter"), /^finishing failing \| mail 1 of 1.* \| –/);
   assert.match(row("room"), /^undoing failing \| rooms 1 of 2/);
 });
@@ -93,11 +93,11 @@ test("filters search all sagas, and stay for the next page", async () => {
   assert.equal((await tab.goto("/sagas?state=happy")).status(), 400);
 });
 
-test("the overview has one notice for all failing services, with short errors", async () => {
+test("the overview has one notice for all failing services", async () => {
   await tab.goto("/");
   await picture("overview");
   const lines = await tab.locator(".attention li", { hasText: "503" }).locator(".finding > a").allTextContents();
-  assert.ok(lines.length === 3 && lines.every((line) => line.endsWith(": status 503")), String(lines));
+  assert.ok(lines.length === 3 && lines.every((line) => line.includes("answered with status 503")), String(lines));
   assert.equal(await tab.getByText("it is called again").count(), 1);
 });
 

@@ -11,9 +11,10 @@ import { Cluster, freePort, openBrowser, waitFor } from "./cluster.js";
 const folder = mkdtempSync(`${tmpdir()}/transactions-`);
 const broken = new Set(["/payments", "/card"]);
 const called = new Set();
+const LONG_BODY = `${"Down for maintenance. ".repeat(7)}Try later.`;
 const service = createServer(({ url }, reply) => {
   called.add(url);
-  reply.writeHead(broken.has(url) ? 503 : 200).end(broken.has(url) ? "try later" : '{"id":"r_17"}');
+  reply.writeHead(broken.has(url) ? 503 : 200).end(broken.has(url) ? LONG_BODY : '{"id":"r_17"}');
 });
 const INPUT = String.raw`{"z":1.10,"id":12345678901234567890123, "a":[1e3,{ },[]],"2":"<b>\"{,: \\","z":null}`;
 const APPROVAL = { resource: "approval" };
@@ -108,18 +109,40 @@ test("filters select the same at each address, and the form keeps them", async (
   assert.match(await tab.getByRole("alert").textContent(), /^since: .*15m/);
 });
 
-test("an error is a few words, and its opened chain outlasts a refresh", async () => {
-  for (const [place, address] of ["/transactions?text=unreached", "/resources", "/in-doubt", "/transactions/unreached", "/"].entries()) {
+test("a short error is shown whole", async () => {
+  for (const [place, address] of ["/transactions?text=unreached", "/resources", "/in-doubt", "/transactions/unreached"].entries()) {
     await tab.goto(address);
-    const error = tab.getByText(/(^|: )connection refused$/).last().locator("..");
-    await error.waitFor();
-    assert.doesNotMatch(await tab.locator("main").innerText(), /os error|…/, address);
-    await error.locator("summary").click();
-    if (address === "/") await waitForRefresh();
-    await error.getByText("os error").waitFor();
+    const error = tab.locator(".error", { hasText: "Connection refused" }).last();
+    assert.match(await error.innerText(), /did not answer.*Connection refused \(os error \d+\)$/, address);
+    assert.equal(await error.locator("..").locator("details.chain").count(), 0, address);
     await picture(`error-${place}`);
   }
-  assert.ok(await tab.evaluate(() => document.activeElement.matches("summary")));
+});
+
+test("a long error shows its beginning, and its opened details outlast a refresh", async () => {
+  for (const address of ["/transactions?text=parked", "/resources", "/in-doubt", "/transactions/parked"]) {
+    await tab.goto(address);
+    const error = tab.locator(".error", { hasText: "Down for maintenance" }).last();
+    const details = error.locator("..").locator("details.chain");
+    const whole = await details.locator("p").textContent();
+    assert.ok(whole.includes(LONG_BODY), whole);
+    assert.equal(await error.innerText(), `${whole.slice(0, 160)}…`, address);
+    assert.ok(await details.locator("p").isHidden(), address);
+    await details.getByText("details", { exact: true }).click();
+    if (address === "/resources") {
+      await waitForRefresh();
+      assert.ok(await tab.evaluate(() => document.activeElement.matches("summary")));
+    }
+    assert.ok(await details.locator("p").isVisible(), address);
+  }
+  await picture("long-error");
+});
+
+test("the overview shows its findings whole", async () => {
+  await tab.goto("/");
+  await tab.locator(".finding > a", { hasText: LONG_BODY }).first().waitFor();
+  await tab.locator(".finding > a", { hasText: /Connection refused \(os error \d+\)$/ }).waitFor();
+  assert.equal(await tab.locator(".finding details").count(), 0);
 });
 
 test("a parked saga's page has its state, deadline and exact JSON, and Retry ends it", async () => {

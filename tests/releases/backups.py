@@ -1,10 +1,11 @@
 """Restores the backups of a release. The release itself gave the expected answers."""
 
+import random
 from base64 import b64decode
 from datetime import datetime, timezone
 from typing import Any
 
-from cluster import RETIRED
+from cluster import LOWEST_SERVED_VERSION, RETIRED
 from recorded_cluster import RecordedCluster
 from release import OPENED_AT
 
@@ -55,7 +56,10 @@ def restored_answers(cluster: RecordedCluster, *, following: bool = False) -> di
     restored = restore(cluster, NODE, backup)
     assert restored.returncode == 0, restored.stderr
     cluster.start(NODE)
+    cluster.kill_during_conversion(random.Random(cluster.release.version))
+    cluster.start(NODE)
     cluster.call("Backups/GetRestore")
+    assert cluster.versions() == {max(cluster.release.cluster_version, LOWEST_SERVED_VERSION)}
     cluster.run("restore", "resume")
     answers |= cluster.ledger_answers()
     for frozen in list_frozen(cluster):

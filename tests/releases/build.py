@@ -4,7 +4,6 @@ import os
 import subprocess
 from pathlib import Path
 
-from java_names import MODULES
 from machine import ROOT
 
 
@@ -25,8 +24,3 @@ def cargo(sources: Path, command: str, *arguments: str) -> None:
 def build(sources: Path) -> Path:
     cargo(sources, "build", "-p", "verdict-server", "--bin", "verdict")
     return sources / "target/debug/verdict"
-
-
-def build_java(sources: Path) -> None:
-    maven = ["mvn", "--batch-mode", "--quiet", "--strict-checksums", "--file", "sdk/java"]
-    subprocess.run([*maven, "package", "-DskipTests", "-pl", ",".join(MODULES), "-am"], cwd=sources, check=True)

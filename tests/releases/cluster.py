@@ -1,6 +1,7 @@
 """Three nodes, each with any program, and two wallets as their participants."""
 
 import json
+import random
 import re
 import sqlite3
 import subprocess
@@ -20,6 +21,8 @@ NODES = (1, 2, 3)
 RETIRED = {"snapshot": 4, "log": 5}
 WALLETS = ("wallet", "late")
 CURRENT_VERSION = 9
+# The first leader converts older data to this version.
+LOWEST_SERVED_VERSION = 8
 FREQUENT_SNAPSHOTS = {"VERDICT_LOG__SNAPSHOT_EVERY": "20", "VERDICT_LOG__KEEP_ENTRIES": "2"}
 REPEATABLE = (grpc.StatusCode.UNAVAILABLE,)
 ADVICE_TO_DISCARD = re.compile(
@@ -88,10 +91,23 @@ class Cluster:
         self.start()
         self.leader()
 
+    def kill_during_conversion(self, chance: random.Random) -> None:
+        """Kills all nodes, each at a seeded moment after an election. A leader begins with the conversion."""
+
+        def has_leader() -> bool:
+            return any(self.call("Operator/ClusterStatus", at=node).leader for node in self.running)
+
+        wait_for("an election", has_leader, pause=0.002)
+        self.kill_in_turn(chance)
+
+    def kill_in_turn(self, chance: random.Random) -> None:
+        for node in chance.sample(sorted(self.running), len(self.running)):
+            time.sleep(chance.choice([0, 0, 0.005, 0.05]) * chance.random())
+            self.kill(node)
+
     def start_wallet(self, name: str) -> "subprocess.Popen[bytes]":
-        command = ["participant"] if self.release.is_first else ["participant", "run"]
         flags = ["--kind=wallet", f"--resource={name}", f"--database={name}.db", "--listen", self.machine.address(name)]
-        return self.machine.serve(name, self.binary, *command, *flags, env=self.client_variables())
+        return self.machine.serve(name, self.binary, "participant", "run", *flags, env=self.client_variables())
 
     def debits(self, wallet: str) -> list[list[str]]:
         with closing(sqlite3.connect(self.machine.folder / f"{wallet}.db")) as database:

@@ -2,37 +2,31 @@
 
 import argparse
 import json
-import subprocess
-import sys
 from pathlib import Path
 
+import rust_examples
+import spring_properties
 import surface
 from api import compile_descriptors
 from backups import restored_answers
-from build import build, build_java, cargo, check_out
+from build import build, cargo, check_out
 from cluster import Cluster
-from go_names import go_facts, read_example
-from java_names import java_facts
-from machine import HERE, Machine
+from machine import Machine
 from recorded_cluster import RecordedCluster
-from release import OPENED_AT, RECORDED_AT, TYPESCRIPT_MODULES, Release
+from release import OPENED_AT, RECORDED_AT, Release
 from tables import record_branch_tables, record_outboxes
 from workload import Workload
 
 PROGRAMS = [
     "sdk/python/example/*.py",
     "sdk/typescript/example/*.ts",
+    "sdk/go/README.md",
     "examples/python/*.py",
     "proto/proto/**/*.proto",
     "docs/any-language.md",
-]
-# The test of examples/python and what it imports. A release has only some of these.
-EXAMPLE_TESTS = [
+    # The test of examples/python, and what it imports.
     "examples/python/tests/test_examples.py",
     "tests/support/testkit.py",
-    "client/testkit/python/testkit.py",
-    ".ci/python_examples.py",
-    ".ci/ports.py",
 ]
 
 
@@ -54,21 +48,12 @@ def record_interfaces(machine: Machine, release: Release, binary: Path, sources:
     release.write_bytes("api.binpb", compile_descriptors(sources))
     release.write("commands", surface.command_facts(machine, binary))
     release.write("keys", surface.configuration_keys((sources / "examples/node.toml").read_text()))
-    if release.is_first:
-        return
-    release.pack("programs", sources, PROGRAMS + [name for name in EXAMPLE_TESTS if (sources / name).exists()])
-    python = sources / "sdk/python/src"
-    modules = ["verdict", *sorted(f"verdict.{path.stem}" for path in python.glob("verdict/[a-z]*.py"))]
-    facts = machine.run(sys.executable, "-B", HERE / "python_names.py", *modules, env={"PYTHONPATH": str(python)})
-    release.write("python", {"modules": modules, "facts": set(facts.splitlines())})
-    files = [sources / f"sdk/typescript/src/{name}.ts" for name in TYPESCRIPT_MODULES]
-    facts = machine.run("node", HERE / "typescript_names.mjs", *(files if release.has_version_7 else files[:1]))
-    release.write("typescript", set(facts.splitlines()))
-    if not release.is_early:
-        build_java(sources)
-        release.write("java", java_facts(machine, sources))
-    if release.has_version_6:
-        release.write("go", {"facts": go_facts(sources), "example": read_example(sources)})
+
+
+def record_programs(release: Release, sources: Path) -> None:
+    release.pack("programs", sources, PROGRAMS)
+    rust_examples.record(release, sources)
+    spring_properties.record(release, sources)
 
 
 def main() -> None:
@@ -86,11 +71,12 @@ def main() -> None:
     sources = check_out(commit)
     binary = (arguments.binary or build(sources)).resolve()
     release.folder.mkdir(parents=True)
-    # The first two releases do not have this example. Their ledgers and Rust examples are in the repository.
+    # The first two releases do not have this example. Their ledgers are in the repository.
     if not release.is_early:
         ledger = release.folder / "protocol.ledger"
         cargo(sources, "run", "-p", "verdict-protocol", "--example", "record_ledger", str(ledger))
-        subprocess.run([sys.executable, HERE / "rust_examples.py", "record", release.version, sources], check=True)
+    if release.has_supported_programs:
+        record_programs(release, sources)
     with Machine() as machine:
         record_interfaces(machine, release, binary, sources)
         if not release.is_first:

@@ -30,6 +30,10 @@ class RecordedCluster(Cluster):
     def __init__(self, machine: Machine, release: Release, binary: Path) -> None:
         super().__init__(machine, release, binary)
         release.unpack("cluster", machine.folder)
+        if release.is_first:
+            # The upgrade step for keys in milliseconds.
+            for config in machine.folder.glob("node-*.toml"):
+                config.write_text(re.sub(r"(?m)^(\w+)_ms = (\d+)$", r'\1 = "\2ms"', config.read_text()))
         disconnect_databases(machine)
         if release.has_version_7:
             identities.disconnect(machine, identities.NAMES + losses.NAMES)

@@ -16,8 +16,12 @@ VERSIONS = ROOT / "docs/upgrading.md"
 # No retention may exceed a year. So the nodes of a fixture always run on 1 January 2024, and it does not age.
 RECORDED_AT = 1_704_067_200
 OPENED_AT = RECORDED_AT + 2 * 3600
-# What the package for TypeScript exports. Before 0.1.4, only the first was recorded.
-TYPESCRIPT_MODULES = ("index", "testing", "migrations")
+# A program that follows the manual of this release, or of a later one, keeps working.
+OLDEST_RELEASE_FOR_PROGRAMS = "0.1.5"
+
+
+def version_numbers(version: str) -> list[int]:
+    return [int(part) for part in version.split(".")]
 
 
 @dataclass(frozen=True)
@@ -59,6 +63,10 @@ class Release:
     def has_version_8(self) -> bool:
         """It records the servers of databases, and the commits that they have lost."""
         return self.has_version_7 and self.version != "0.1.4"
+
+    @property
+    def has_supported_programs(self) -> bool:
+        return version_numbers(self.version) >= version_numbers(OLDEST_RELEASE_FOR_PROGRAMS)
 
     @property
     def cluster_version(self) -> int:
@@ -104,8 +112,9 @@ FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = NAMED
 # From the oldest to the newest.
 RELEASES = sorted(
     {*NAMED, *(Release(folder.name) for folder in HERE.glob("fixtures/*"))},
-    key=lambda release: [int(part) for part in release.version.split(".")],
+    key=lambda release: version_numbers(release.version),
 )
 LATER_RELEASES = [release for release in RELEASES if not release.is_first]
 RECENT_RELEASES = [release for release in RELEASES if not release.is_early]
 RELEASES_FROM_VERSION_6 = [release for release in RELEASES if release.has_version_6]
+RELEASES_WITH_PROGRAMS = [release for release in RELEASES if release.has_supported_programs]

@@ -159,7 +159,7 @@ def output_facts(cluster: RecordedCluster) -> set[str]:
         cluster.binary, *"resource check --all --config=node-1.toml -ojson".split()
     )
 
-    watch = ["tx", "watch", f"--xid={active}" if cluster.release.is_first else active, f"--after={before}", "-ojson"]
+    watch = ["tx", "watch", active, f"--after={before}", "-ojson"]
     watcher = machine.start("watch", cluster.binary, *watch, env=cluster.client_variables())
     wait_for(
         "the watcher prints the end", lambda: watcher.poll() is not None or "ENDED" in machine.log("watch").upper()

@@ -8,10 +8,10 @@ from itertools import product
 
 import surface
 from backups import restored_answers
-from cluster import ADVICE_TO_DISCARD, CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES
+from cluster import ADVICE_TO_DISCARD, CURRENT_VERSION, FREQUENT_SNAPSHOTS, LOWEST_SERVED_VERSION, NODES
 from machine import BINARY, FULL, PATIENCE_SECONDS, ROOT, Machine, kill, wait_for
 from recorded_cluster import RecordedCluster
-from release import FIRST, LATER_RELEASES, OPENED_AT, RECENT_RELEASES, RELEASES, RELEASES_FROM_VERSION_6, select_for_run
+from release import LATER_RELEASES, OPENED_AT, RECENT_RELEASES, RELEASES, RELEASES_FROM_VERSION_6, select_for_run
 
 
 def hashes(folder):
@@ -36,11 +36,7 @@ class Clusters(unittest.TestCase):
                 cluster = RecordedCluster(machine, release, BINARY)
                 cluster.start()
                 self.check("opened", release.read("answers"), cluster.answers())
-                if release == FIRST:
-                    self.assertEqual(cluster.versions(), {CURRENT_VERSION})
-                    self.assertIn("vote_ms", machine.log("node-1"), "a warning names the deprecated key")
-                else:
-                    self.assertEqual(cluster.versions(), {release.cluster_version})
+                self.assertEqual(cluster.versions(), {max(release.cluster_version, LOWEST_SERVED_VERSION)})
                 cluster.run("cluster", "upgrade")
                 self.assertEqual(cluster.versions(), {CURRENT_VERSION})
                 cluster.compare_digests()
@@ -55,7 +51,10 @@ class Clusters(unittest.TestCase):
                 cluster.compare_ledgers()
                 self.assertEqual(cluster.versions(), {CURRENT_VERSION})
                 self.check("restarted", release.read("results"), cluster.results())
-                self.check_facts("outputs", release, surface.output_facts(cluster))
+                outputs = surface.output_facts(cluster)
+                # The changelog names this removal.
+                renamed = {fact.replace(".operator_notes", ".words") for fact in outputs}
+                self.check_facts("outputs", release, outputs | renamed)
                 for node in NODES:
                     self.assertNotRegex(machine.log(f"node-{node}"), ADVICE_TO_DISCARD)
 
@@ -65,23 +64,13 @@ class Clusters(unittest.TestCase):
         def last_index():
             return max(cluster.call("Operator/ClusterStatus", at=node).last_index for node in cluster.running)
 
-        def has_leader():
-            return any(cluster.call("Operator/ClusterStatus", at=node).leader for node in cluster.running)
+        before, variables = cluster.catch_up(), cluster.client_variables()
+        command = cluster.machine.start("upgrade", BINARY, "cluster", "upgrade", env=variables)
+        wait_for("a new entry", lambda: command.poll() is not None or last_index() > before, pause=0)
+        cluster.kill_in_turn(chance)
+        kill(command)
 
-        if cluster.release.is_first:
-            command = None
-            wait_for("an election", has_leader, pause=0.002)
-        else:
-            before, variables = cluster.catch_up(), cluster.client_variables()
-            command = cluster.machine.start("upgrade", BINARY, "cluster", "upgrade", env=variables)
-            wait_for("a new entry", lambda: command.poll() is not None or last_index() > before, pause=0)
-        for node in chance.sample(sorted(cluster.running), len(cluster.running)):
-            time.sleep(chance.choice([0, 0, 0.005, 0.05]) * chance.random())
-            cluster.kill(node)
-        if command:
-            kill(command)
-
-    def test_a_killed_upgrade_can_be_repeated(self):
+    def test_a_killed_conversion_and_a_killed_upgrade_can_be_repeated(self):
         releases = [release for release in RELEASES if release.cluster_version < CURRENT_VERSION]
         for release, seed in product(releases, range(12 if FULL else 1)):
             with self.subTest(release=release.version, seed=seed), Machine(OPENED_AT) as machine:
@@ -89,10 +78,13 @@ class Clusters(unittest.TestCase):
                 cluster.variables["VERDICT_LOG__SNAPSHOT_EVERY"] = chance.choice(["1", "3", "20000"])
                 cluster.start()
                 time.sleep(chance.uniform(0, 0.3))
-                for _ in range(2):
-                    cluster.kill()
+                cluster.kill()
+                for _ in range(2 if release.cluster_version < LOWEST_SERVED_VERSION else 0):
                     cluster.start()
-                    self.interrupt_upgrade(cluster, chance)
+                    cluster.kill_during_conversion(chance)
+                cluster.start()
+                self.assertEqual(cluster.versions(), {max(release.cluster_version, LOWEST_SERVED_VERSION)})
+                self.interrupt_upgrade(cluster, chance)
                 cluster.start()
                 cluster.catch_up()
                 cluster.run("cluster", "upgrade")

@@ -6,7 +6,6 @@ test_clusters.py compares the metrics and the JSON of commands, which need a clu
 import json
 import unittest
 
-import grpc
 import surface
 from api import compile_descriptors
 from cluster import Cluster
@@ -57,16 +56,6 @@ class Interfaces(unittest.TestCase):
                 self.assertTrue(lost_in_grpc(release, changed.SerializeToString()), release)
             self.assertEqual(bool(lost_in_grpc(FIRST, changed.SerializeToString())), is_on_the_wire)
 
-    def test_bare_error_details_reach_a_client_of_the_first_release(self):
-        cluster = self.start_one_node(FIRST, "bare_error_details = true")
-        with self.assertRaises(grpc.RpcError) as refused:
-            cluster.call("Transactions/Commit", xid=self.machine.new_xid(), branches=[dict(number=1, resource="none")])
-        encoded = dict(refused.exception.trailing_metadata())["grpc-status-details-bin"]
-        detail = cluster.api.message("ErrorDetail")
-        self.assertEqual(
-            detail.FromString(encoded), detail(code="INVALID", leader=1, leader_address=cluster.addresses[1])
-        )
-
     def test_openapi(self):
         self.start_one_node(LATER_RELEASES[-1])
         today = surface.openapi_facts(json.loads(surface.fetch(self.machine, 1, "/openapi.json")))
@@ -86,10 +75,21 @@ class Interfaces(unittest.TestCase):
 
     def test_commands_flags_and_variables(self):
         invented = {"tx none", "tx list --none", "tx list --none=", "tx list --output=none", "tx list --in-doubt="}
-        invented |= {"tx list --limit", "tx list --node= $VERDICT_NONE", "participant --kind=none"}
+        invented |= {"tx list --limit", "tx list --node= $VERDICT_NONE"}
         released = {fact for release in RELEASES for fact in release.read("commands")}
-        self.assertLessEqual({"tx watch --xid=", "participant --kind=wallet", "tx list -o="}, released)
-        self.assertEqual(surface.lost_commands(self.machine, BINARY, released | invented), invented)
+        self.assertIn("tx list -o=", released)
+        removed = {fact for fact in released if fact.startswith("participant --")} - {"participant --help"}
+        removed.add("tx watch --xid=")
+        self.assertEqual(surface.lost_commands(self.machine, BINARY, released | invented), invented | removed)
+
+    def test_a_removed_flag_is_refused_with_its_replacement(self):
+        for line, replacement in [
+            ("participant --kind=wallet", "`verdict participant run`"),
+            ("tx watch --xid 1", "`verdict tx watch XID`"),
+        ]:
+            result = self.machine.attempt(BINARY, *line.split())
+            self.assertEqual(result.returncode, 2)
+            self.assertIn(replacement, result.stderr)
 
     def test_a_change_of_json_or_metrics_is_noticed(self):
         released = surface.json_facts("tx", {"words": [{"at_ms": 1}]})
@@ -121,10 +121,13 @@ class Interfaces(unittest.TestCase):
         for release, as_variables in [(release, flag) for release in RELEASES for flag in (False, True)]:
             with self.subTest(release=release.version, as_variables=as_variables):
                 keys = release.read("keys")
+                for key in [key for key in keys if key.endswith("_ms") or key == "bare_error_details"]:
+                    self.assertIn(" is removed: ", self.refusal_of(keys, as_variables=as_variables))
+                    value = keys.pop(key)
+                    if key.endswith("_ms"):
+                        keys[key.removesuffix("_ms")] = f'"{value}ms"'
                 self.assertIsNone(self.refusal_of(keys, as_variables=as_variables))
                 self.assertIn("log.none", self.refusal_of({**keys, "log.none": "1"}, as_variables=as_variables))
-        both = {**FIRST.read("keys"), "timeouts.vote": '"5s"'}
-        self.assertIn("timeouts.vote", self.refusal_of(both, as_variables=False))
 
 
 if __name__ == "__main__":

@@ -1,21 +1,22 @@
 """Nodes of a release and today's nodes in one cluster. Only in the full run."""
 
 import itertools
-import json
 import os
 import threading
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import grpc
 import verdict
 from build import build, check_out
-from cluster import CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES, WALLETS, Cluster, debit
+from cluster import CURRENT_VERSION, FREQUENT_SNAPSHOTS, LOWEST_SERVED_VERSION, NODES, WALLETS, Cluster, debit
 from machine import BINARY, FULL, PATIENCE_SECONDS, Machine, stop, wait_for
-from release import FIFTH, FOURTH, SECOND, SIXTH, THIRD
+from release import FIFTH, LATER_RELEASES, SECOND, SIXTH
 
 NEW = BINARY
+# Without 0.1.0, whose messages have another format.
+UNSERVED_RELEASES = [release for release in LATER_RELEASES if release.cluster_version < LOWEST_SERVED_VERSION]
 TABLES = """
 [log]
 snapshot_every = 20
@@ -76,25 +77,32 @@ class Load:
             assert self.cluster.debits(wallet) == paid, f"{wallet} does not have exactly the committed orders"
 
 
+def released_program(release):
+    variable = "VERDICT_RELEASED_BINARY_" + release.version.replace(".", "_")
+    return Path(os.environ.get(variable) or build(check_out(release.commit))).resolve()
+
+
+def form(machine, release, *programs, variables=()):
+    cluster = Cluster(machine, release, NEW)
+    cluster.configure(TABLES)
+    cluster.variables.update(variables)
+    for node, program in zip(NODES, programs, strict=True):
+        cluster.start(node, binary=program)
+    cluster.catch_up()
+    for wallet in WALLETS:
+        cluster.start_wallet(wallet)
+    return cluster
+
+
 @unittest.skipUnless(FULL, "needs the released program: set VERDICT_TEST_FULL=1")
-class Rolling:
-    """The tests for each `release`. The environment variable `variable` may name its program."""
+class Rolling(unittest.TestCase):
+    """From the last release."""
+
+    release = SIXTH
 
     @classmethod
     def setUpClass(cls):
-        cls.old = Path(os.environ.get(cls.variable) or build(check_out(cls.release.commit))).resolve()
-        cls.old_version = cls.release.cluster_version
-
-    def form(self, machine, *programs, variables=()):
-        cluster = Cluster(machine, self.release, NEW)
-        cluster.configure(TABLES)
-        cluster.variables.update(variables)
-        for node, program in zip(NODES, programs, strict=True):
-            cluster.start(node, binary=program)
-        cluster.catch_up()
-        for wallet in WALLETS:
-            cluster.start_wallet(wallet)
-        return cluster
+        cls.old, cls.old_version = released_program(cls.release), cls.release.cluster_version
 
     def replace(self, cluster, node, program):
         stop(cluster.running.pop(node))
@@ -115,7 +123,7 @@ class Rolling:
     def test_a_rolling_upgrade_and_the_way_back(self):
         """No node gets another's snapshot, so a difference between the programs would last until the digests."""
         with Machine() as machine:
-            cluster = self.form(machine, *[self.old] * 3, variables={"VERDICT_LOG__KEEP_ENTRIES": "1000000"})
+            cluster = form(machine, self.release, *[self.old] * 3, variables={"VERDICT_LOG__KEEP_ENTRIES": "1000000"})
             load = Load(cluster)
             for program, node in itertools.product((NEW, self.old, NEW), NODES):
                 self.replace(cluster, node, program)
@@ -127,7 +135,7 @@ class Rolling:
     def test_snapshots_in_both_directions(self):
         for sender, receiver in [(self.old, NEW), (NEW, self.old)]:
             with self.subTest(sender=sender.name), Machine() as machine:
-                cluster = self.form(machine, sender, sender, receiver, variables=FREQUENT_SNAPSHOTS)
+                cluster = form(machine, self.release, sender, sender, receiver, variables=FREQUENT_SNAPSHOTS)
                 load = Load(cluster)
                 load.proceed()
                 cluster.kill(3)
@@ -139,81 +147,16 @@ class Rolling:
                 cluster.compare_ledgers()
                 self.assertEqual(cluster.versions(), {self.old_version})
 
-
-class FromSecond(Rolling, unittest.TestCase):
-    release, variable = SECOND, "VERDICT_RELEASED_BINARY_0_1_1"
-
-    def test_an_old_founder_keeps_the_cluster_at_version_4(self):
-        for old in (1, 3):
-            with self.subTest(old=old), Machine() as machine:
-                cluster = self.form(machine, *(self.old if node == old else NEW for node in NODES))
-                status = json.loads(cluster.attempt("cluster", "status", "-o", "json").stdout)
-                self.assertEqual((status["cluster_version"], status["nodes"][old - 1]["highest_version"]), (4, 4))
-                load = Load(cluster)
-                for leader, flags in [(2, []), (2, ["--without", old]), (old, [])]:
-                    cluster.lead(leader)
-                    refused = cluster.attempt("cluster", "upgrade", *flags)
-                    with self.subTest(leader=leader, flags=flags):
-                        self.assertEqual(refused.returncode, 1, refused)
-                        self.assertRegex(refused.stderr, "version|program")
-                    load.proceed()
-                    self.assertEqual(cluster.call("Cluster/GetVersion", at=2).cluster_version, 4)
-                self.replace(cluster, old, NEW)
-                self.upgrade(cluster, load)
-
-    def test_a_downgraded_node_stops_and_rejoins_with_the_new_program(self):
-        for meets in ("an entry", "a snapshot", "its own log", "its own snapshot"):
-            with self.subTest(meets=meets), Machine() as machine:
-                variables = FREQUENT_SNAPSHOTS if "snapshot" in meets else {"VERDICT_LOG__SNAPSHOT_EVERY": "1000000"}
-                cluster = self.form(machine, NEW, NEW, self.old, variables=variables)
-                self.replace(cluster, 3, NEW)
-                load = Load(cluster)
-                if "own" not in meets:
-                    cluster.kill(3)
-                load.proceed()
-                cluster.run("cluster", "upgrade", *([] if "own" in meets else ["--without=3"]))
-                if "snapshot" in meets:
-                    cluster.purge_log()
-                else:
-                    cluster.append_entries(70)
-                cluster.catch_up()
-                if "own" in meets:
-                    cluster.kill(3)
-                logged = len(machine.log("node-3"))
-                cluster.start(3, binary=self.old)
-                if "snapshot" in meets:
-                    # The release does not stop at a snapshot that it is sent, so the others do not let it join.
-                    wait_for("a refusal", lambda: "supports only 4" in machine.log("node-3"))
-                    self.assertIn(
-                        f"version {CURRENT_VERSION}", cluster.call("Operator/ClusterStatus", at=3).not_serving
-                    )
-                    self.assertNotIn("serving clients", machine.log("node-3")[logged:])
-                else:
-                    self.assertGreater(cluster.running[3].wait(PATIENCE_SECONDS), 0)
-                self.assertRegex(machine.log("node-3")[logged:], f"(version|format) {CURRENT_VERSION}")
-                cluster.kill(3)
-                load.proceed()
-                cluster.start(3)
-                cluster.lead(3)
-                load.finish()
-                cluster.compare_ledgers()
-                self.assertEqual(cluster.versions(), {CURRENT_VERSION})
-
-
-class RollingFromRecent(Rolling):
-    """These hold whether or not today's program has a higher cluster version than the release."""
-
     def test_an_old_founder_keeps_the_cluster_at_its_version(self):
         with Machine() as machine:
-            cluster = self.form(machine, NEW, NEW, self.old)
+            cluster = form(machine, self.release, NEW, NEW, self.old)
             load = Load(cluster)
             for leader in (1, 3):
                 cluster.lead(leader)
                 result = cluster.attempt("cluster", "upgrade")
                 if self.old_version == CURRENT_VERSION:
                     self.assertEqual(result.returncode, 0, result)
-                elif leader == 1:
-                    # An old leader knows of no higher version, so only a new one has something to refuse.
+                else:
                     self.assertEqual(result.returncode, 1, result)
                     self.assertRegex(result.stderr, "version|program")
                 load.proceed()
@@ -223,7 +166,7 @@ class RollingFromRecent(Rolling):
 
     def test_only_a_higher_cluster_version_closes_the_way_back(self):
         with Machine() as machine:
-            cluster = self.form(machine, NEW, NEW, self.old, variables=FREQUENT_SNAPSHOTS)
+            cluster = form(machine, self.release, NEW, NEW, self.old, variables=FREQUENT_SNAPSHOTS)
             self.replace(cluster, 3, NEW)
             load = Load(cluster)
             cluster.run("cluster", "upgrade")
@@ -242,50 +185,81 @@ class RollingFromRecent(Rolling):
             self.assertEqual(cluster.versions(), {CURRENT_VERSION})
 
 
-class FromThird(RollingFromRecent, unittest.TestCase):
-    release, variable = THIRD, "VERDICT_RELEASED_BINARY_0_1_2"
+@unittest.skipUnless(FULL, "needs the released programs: set VERDICT_TEST_FULL=1")
+class FromOlderReleases(unittest.TestCase):
+    """Today's program does not serve their cluster versions. A node that gets it by mistake must do no harm."""
 
-    def test_an_old_leader_leaves_a_database_unchecked(self):
-        def check(node):
-            return cluster.call("Databases/CheckDatabase", at=node, resource="wallet", database="shop", server="a")
-
-        with Machine() as machine:
-            cluster = self.form(machine, self.old, NEW, NEW)
-            load = Load(cluster)
-            for leader in (1, 3):
-                cluster.lead(leader)
-                reply = check(2)
-                # A new leader knows that the wallet is no database.
-                self.assertEqual((bool(reply.unchecked), bool(reply.mismatch)), (leader == 1, leader == 3), reply)
-                with self.assertRaises(grpc.RpcError) as refused:
-                    check(1)
-                self.assertEqual(refused.exception.code(), grpc.StatusCode.UNIMPLEMENTED)
+    def test_one_new_node_among_two_old_ones_loses_nothing_and_stops_nobody(self):
+        for release in UNSERVED_RELEASES:
+            with self.subTest(release=release.version), Machine() as machine:
+                old = released_program(release)
+                cluster = form(machine, release, old, old, old)
+                load = Load(cluster)
                 load.proceed()
-            load.finish()
+                if release != SECOND:
+                    self.assertIn("cannot replace its nodes one by one", cluster.attempt("doctor").stdout)
+                # The former leader has the longest log, so it could win an election.
+                cluster.lead(1)
+                stop(cluster.running.pop(1))
+                cluster.start(1, binary=NEW)
+                new = cluster.running.pop(1)
+                wait_for("the new node names the cause", lambda: "a program before 0.1.5" in machine.log("node-1"))
+                for _ in range(3):
+                    cluster.lead(5 - cluster.leader())
+                    load.proceed()
+                # Without the old leader, the other old node would vote for the new one.
+                leader = cluster.leader()
+                cluster.kill(leader)
+                time.sleep(3)
+                cluster.start(leader, binary=old)
+                load.proceed()
+                self.assertNotRegex(
+                    machine.log("node-1").split("a program before 0.1.5", 1)[1], "became leader|converted"
+                )
 
-    def test_an_old_leader_refuses_a_doubt(self):
+                stop(new)
+                cluster.start(1, binary=old)
+                cluster.lead(1)
+                load.proceed()
+
+                # Two new nodes are a majority, but a conversion would stop the third one for good.
+                for node in (1, 2):
+                    stop(cluster.running.pop(node))
+                cluster.start(1, 2, binary=NEW)
+                wait_for("the leader waits", lambda: "cannot convert" in machine.log("node-1") + machine.log("node-2"))
+                self.assertEqual(cluster.attempt("cluster", "status").returncode, 1)
+                self.assertEqual(cluster.call("Cluster/GetVersion", at=1).cluster_version, release.cluster_version)
+                stop(cluster.running.pop(3))
+                cluster.start(3, binary=NEW)
+                load.finish()
+                cluster.compare_ledgers()
+                self.assertEqual(cluster.versions(), {LOWEST_SERVED_VERSION})
+
+    def test_an_election_converts_nothing_while_a_node_serves_the_old_version(self):
+        """The owner has replaced all programs by those of 0.1.5, and has forgotten to raise the cluster version."""
         with Machine() as machine:
-            cluster = self.form(machine, self.old, NEW, NEW)
-            cluster.run("resource", "add", "orders", "xa")
-            doubt = {"branch": {"xid": machine.new_xid(), "number": 1}, "resource": "orders"}
-            cluster.lead(1)
-            with self.assertRaises(grpc.RpcError) as refused:
-                cluster.call("XaBranches/ReportDoubt", at=2, **doubt)
-            self.assertIn("restart it with the new program", refused.exception.details())
+            cluster = form(machine, FIFTH, *[released_program(FIFTH)] * 3)
+            for node in NODES:
+                stop(cluster.running.pop(node))
+            cluster.start(binary=released_program(SIXTH))
+            load = Load(cluster)
+            load.proceed()
+            self.assertIn("run `verdict cluster upgrade` before", cluster.attempt("doctor").stdout)
+            stop(cluster.running.pop(3))
+            cluster.start(3, binary=NEW)
+            wait_for("its log has the remedy", lambda: "verdict cluster upgrade" in machine.log("node-3"))
+
+            def has_led():
+                cluster.attempt("cluster", "transfer-leader", "--to=3")
+                return "cannot convert" in machine.log("node-3")
+
+            wait_for("the new node has led", has_led)
+            load.proceed()
+            self.assertEqual(cluster.versions(), {FIFTH.cluster_version})
+            cluster.run("cluster", "upgrade")
             cluster.lead(3)
-            cluster.call("XaBranches/ReportDoubt", at=2, **doubt)
-
-
-class FromFourth(RollingFromRecent, unittest.TestCase):
-    release, variable = FOURTH, "VERDICT_RELEASED_BINARY_0_1_3"
-
-
-class FromFifth(RollingFromRecent, unittest.TestCase):
-    release, variable = FIFTH, "VERDICT_RELEASED_BINARY_0_1_4"
-
-
-class FromSixth(RollingFromRecent, unittest.TestCase):
-    release, variable = SIXTH, "VERDICT_RELEASED_BINARY_0_1_5"
+            load.finish()
+            self.assertEqual(cluster.versions(), {LOWEST_SERVED_VERSION})
 
 
 if __name__ == "__main__":

@@ -99,14 +99,14 @@ class Book:
 
 
 class Cluster:
-    """Three nodes; or one, which is behind a proxy and sends bare error details."""
+    """Three nodes; or one, which is behind a proxy."""
 
     def __init__(self, stack, size, books, streams):
         stack.callback((nodes := Nodes()).stop)
         folder, ports = nodes.folder, free_ports(size)
         self.proxy = Proxy(ports[0]) if size == 1 else None
         self.nodes = [f"127.0.0.1:{port}" for port in ([self.proxy.port] if self.proxy else ports)]
-        common = ['cluster = "scenarios"', *(["bare_error_details = true"] if size == 1 else [])]
+        common = ['cluster = "scenarios"']
         # The cluster ends what a dead application has left after these times. A live one has to be faster.
         common += ['timeouts = { max_vote = "10s", grace = "15s", settle_grace = "15s" }']
         common += [f'nodes.{number} = "{address}"' for number, address in enumerate(self.nodes, 1)]

@@ -16,6 +16,7 @@ sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
 
 import grpc
 from application import Application, outcome
+from error_details import trailers
 from fixtures import LIMIT
 from servers import wait_for
 from verdict._rpc import _api
@@ -43,8 +44,7 @@ class Leader:
         def answer(asked, context):
             self.seen[xid := str(uuid.UUID(bytes=asked.xid))] += 1
             if code := self.errors.get(xid):
-                detail = _api.message("ErrorDetail")(code=code, retry_after_ms=self.retry_after_ms)
-                context.set_trailing_metadata([("grpc-status-details-bin", detail.SerializeToString())])
+                context.set_trailing_metadata(trailers(code=code, retry_after_ms=self.retry_after_ms))
                 is_full = code == "OVERLOADED"
                 context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED if is_full else grpc.StatusCode.UNAVAILABLE, code)
             return reply(xid=asked.xid, outcome=None if name == "Begin" else "COMMITTED")

@@ -166,14 +166,10 @@ def passes(name, scenario, run, *arguments):
 def run_all_requests(servers, name):
     with contextlib.ExitStack() as stack:
         with working:
-            usual, bare = [Driver(stack, DRIVERS[name], each.nodes) for each in (servers.cluster, servers.single)]
+            driver = Driver(stack, DRIVERS[name], servers.cluster.nodes)
             database = servers.books["bank"].url.removesuffix("bank") + name
-            usual.ask(do="serve", database=database, json=f"{name}-json", bytes=f"{name}-bytes")
-        return [
-            passes(name, each, run_requests, bare if each.get("bare_error_details") else usual, name, each)
-            for each in SCENARIOS
-            if "request" in each
-        ]
+            driver.ask(do="serve", database=database, json=f"{name}-json", bytes=f"{name}-bytes")
+        return [passes(name, each, run_requests, driver, name, each) for each in SCENARIOS if "request" in each]
 
 
 def main(names):

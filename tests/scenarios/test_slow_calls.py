@@ -6,7 +6,6 @@ Usage: python test_slow_calls.py PATH_OF_THE_VERDICT_BINARY
 import contextlib
 import itertools
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -61,8 +60,8 @@ class Blocking(unittest.TestCase):
             " WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
         )
         self.postgres.sql("DROP TABLE IF EXISTS verdict_branch, verdict_stamp, verdict_horizon")
-        (self.port,) = free_ports(1)
-        self.address = f"127.0.0.1:{self.port}"
+        (port,) = free_ports(1)
+        self.address = f"127.0.0.1:{port}"
 
     def start(self, node, *apart):
         self.output = Path(self.stack.enter_context(tempfile.TemporaryDirectory())) / "output"
@@ -169,18 +168,6 @@ class Blocking(unittest.TestCase):
         leader.sync()
         self.assertFalse(last.done())
         self.release([first, latest])
-
-    def test_the_endpoint_accepts_frequent_pings(self):
-        self.lead()
-        settings, ping = 4, 6
-        with socket.create_connection(("127.0.0.1", self.port), PATIENCE) as peer, peer.makefile("rb") as frames:
-            peer.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, settings]) + bytes(5))
-            for _ in range(20):
-                peer.sendall(bytes([0, 0, 8, ping]) + bytes(13))
-                header = b""
-                while header[3:5] != bytes([ping, 1]):
-                    self.assertTrue(header := frames.read(9), "the connection was closed")
-                    self.assertNotIn(b"too_many_pings", frames.read(int.from_bytes(header[:3], "big")))
 
     def test_a_slow_step_and_other_work_commit_at_a_real_node(self):
         pool = self.stack.enter_context(ThreadPoolExecutor())

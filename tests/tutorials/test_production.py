@@ -167,7 +167,7 @@ class Production(unittest.TestCase):
         self.in_shop("CREATE USER guest, creator; GRANT SELECT ON entry TO guest")
         self.in_shop("GRANT CREATE ON shop.* TO creator")
         self.shell("sed -i 's|//shop:[^@]*|//guest|' ../10.0.0.*/etc/verdict/shop.dsn")
-        advice = "`verdict schema mariadb transactions --grant USER` prints the table"
+        advice = "`verdict schema mariadb` prints Verdict's tables"
         wait_for("doctor advises the grant", lambda: advice in self.shell("verdict doctor || true"), 60, 0.5)
         self.in_shop("DROP TABLE verdict_branches")
         self.shell("sed -i 's|//guest|//creator|' ../10.0.0.*/etc/verdict/shop.dsn")

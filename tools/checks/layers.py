@@ -1,6 +1,5 @@
-"""Checks that imports between the crates of the `verdict` binary and within the SDKs point down only, and that the
-product and the simulation do not use the released edge of the core. Also that tests take their tools from the test kit.
-Tests itself first."""
+"""Checks that imports between the crates of the `verdict` binary and within the SDKs point down only, and that tests
+take their tools from the test kit. Tests itself first."""
 
 import re
 import sys
@@ -18,12 +17,7 @@ CRATES = ["cli", "relay", "demo", "node", "web", "admin", "telemetry", "support"
 LAYERS = {"web": ["api", "console", "node", "common"]}
 WITHOUT_CLAP = {"web", "admin"}
 
-CORE = PurePath("server/protocol/src")
 PRODUCT = [PurePath("server", crate, "src") for crate in CRATES]
-WITHOUT_RELEASED = [CORE, *PRODUCT, PurePath("sim-tests/src"), PurePath("sim-tests/tests")]
-EDGES = [CORE / "lib.rs", CORE / "released", PurePath("server/engine/src/released.rs")]
-# The released entries are also the layouts of the log, which only `formats/` converts.
-LAYOUTS = ("crate", "formats", "layout")
 
 SOURCES = [
     "*.py",
@@ -37,6 +31,8 @@ SOURCES = [
     ":!tools/checks",
     ":!client/testkit",
     ":!tests/support",
+    # Users run it with an installed `verdict`, which comes without the test kit.
+    ":!examples/shop/run.py",
 ]
 # These look only into strings. A message may name a command, such as `.ci/setup`.
 STARTS_NODES = r"""(?:["']|\} )(?:serve|dev)(?:["'],\s*(?:f?["'`]--|\*|\.\.\.)| --)|(?:, | \[)["'](?:serve|dev)["']\]"""
@@ -127,25 +123,6 @@ def problems(file: PurePath, source: str) -> Iterator[str]:
     yield from (f"{file}: imports {'::'.join(path)} from above: move what both need down" for path in above)
 
 
-def released_names() -> set[str]:
-    """The names that the core's root exports from `released/`, apart from the deprecated ones."""
-    source = (ROOT / CORE / "released/mod.rs").read_text("utf-8")
-    return {path[-1] for path in paths(("released",), source)} - {"*"}
-
-
-def released_uses(file: PurePath, source: str, names: set[str]) -> Iterator[str]:
-    if any(file.is_relative_to(edge) for edge in EDGES):
-        return
-    is_core = file.is_relative_to(CORE)
-    module = module_of(file.relative_to(CORE)) if is_core else ()
-    aliases = re.findall(r"\bverdict_protocol(?:::\{[^;]*?\bself)? as (\w+)", source)
-    roots = {"crate"} if is_core else {"verdict_protocol", *aliases}
-    for path in sorted(set(paths(module, source))):
-        is_layout = is_core and path[:3] == LAYOUTS and module[0] != "formats"
-        if is_layout or (path[0] in roots and path[1] in {*names, "released", "*"}):
-            yield f"{file}: uses {'::'.join(path)}, which is for released programs: take the live type from `internal`"
-
-
 def kit_bypasses(file: str, source: str) -> list[str]:
     rules = [rule for rule in KIT_RULES if rule != STARTS_NODES or not file.startswith(MAY_START_NODES)]
     return [f"{file}: {KIT_RULES[rule]}" for rule in rules if re.search(rule, source)]
@@ -164,23 +141,6 @@ def test_self() -> None:
     ]:
         if len(kit_bypasses("a.py", source)) != expected:
             sys.exit(f"the check of the test kit is broken: expected {expected} problems in {source!r}")
-    for file, source, expected in [
-        ("server/protocol/src/saga/a.rs", "use crate::{Xid, internal::{Command, Refusal}};", 0),
-        ("server/protocol/src/saga/a.rs", "use crate::{Command, released::BuiltIn};", 2),
-        ("server/protocol/src/a.rs", "use super::*; fn f() { crate::Refusal::Closed; }", 2),
-        ("server/protocol/src/saga/a.rs", "use crate::formats::layout::Command;", 1),
-        ("server/protocol/src/formats/a.rs", "use super::layout::Command;", 0),
-        ("server/protocol/src/released/a.rs", "use crate::Command;", 0),
-        ("server/cli/src/a.rs", "use verdict_protocol::{internal::Command}; use crate::Refusal;", 0),
-        ("server/cli/src/a.rs", "use verdict_protocol::{self as core, Xid}; fn f(_: core::Command) {}", 1),
-        ("server/engine/src/released.rs", "use verdict_protocol::Command;", 0),
-        ("sim-tests/src/a.rs", "use verdict_protocol::{Command as Old, Xid};", 1),
-    ]:
-        found = list(released_uses(PurePath(file), source, {"Command", "Refusal"}))
-        if len(found) != expected:
-            sys.exit(f"the check of the edge is broken: expected {expected} problems in {source!r}, got {found}")
-    if not {"Command", "Coordinator", "Refusal"} <= released_names():
-        sys.exit("the check of the edge is broken: it does not find the exports of released/mod.rs")
     for file, source, expected in [
         ("web/src/lib.rs", "use verdict_admin::{cli, node as n}; use crate::api;", 0),
         ("web/src/lib.rs", "use verdict_cli::{Tx, tx::Saga};", 2),
@@ -207,15 +167,12 @@ def main() -> None:
     if not files:
         sys.exit(f"no source files in {SERVER}")
     found = [text for file in files for text in problems(file.relative_to(SERVER), file.read_text("utf-8"))]
-    names = released_names()
-    live = sorted(file for folder in WITHOUT_RELEASED for file in (ROOT / folder).rglob("*.rs"))
-    found += [text for file in live for text in released_uses(file.relative_to(ROOT), file.read_text("utf-8"), names)]
     sources = [file for file in listed(*SOURCES) if file != RECORDER]
     found += [text for file in sources for text in kit_bypasses(file, (ROOT / file).read_text("utf-8"))]
     found += sdk_folders.check()
     if found:
         sys.exit("\n".join(found))
-    print(f"imports point down in {len(files)} files, and {len(live)} files keep to the live core")
+    print(f"imports point down in {len(files)} files")
 
 
 if __name__ == "__main__":

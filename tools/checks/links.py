@@ -1,6 +1,6 @@
 """Checks that the links in all Markdown files lead to a file of the repository, and to a heading in it.
 
-Links to other hosts are not followed. It also runs the check of versions.
+Links to other hosts are not followed.
 """
 
 import os
@@ -10,7 +10,6 @@ from functools import cache
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-import versions
 from files import ROOT, linted, listed
 from markdown_it import MarkdownIt
 
@@ -63,4 +62,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(max(main(), versions.main()))
+    sys.exit(main())

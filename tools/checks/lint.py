@@ -18,6 +18,7 @@ NODE_DRIVERS = "benches/peers/node"
 # mypy skips tests, except for these.
 TYPED_TESTS = (
     "tests/releases/rust_examples.py",
+    "tests/releases/spring_properties.py",
     "tests/support/",
     "tests/tutorials/test_readme.py",
 )

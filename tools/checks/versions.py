@@ -1,4 +1,4 @@
-"""Checks that all packages have one version, and that only the table of versions names the commits of releases."""
+"""Checks that packages have one version and licence, and that only the table of versions names commits of releases."""
 
 import re
 import sys
@@ -23,6 +23,8 @@ PLACES = [
     (["*.md"], rf"dev\.verdict:[\w-]+:{NUMBER}"),
     (["*.md"], rf"verdict-client-{NUMBER}\.tgz"),
 ]
+# These packages are built from their own folders, so each needs a copy. Maven reads the top file.
+LICENCE_COPIES = ["sdk/go/LICENSE", "sdk/python/LICENSE", "sdk/typescript/LICENSE"]
 
 
 def read(name: str) -> str:
@@ -42,9 +44,14 @@ def find_other_versions(current: str) -> Iterator[str]:
 def find_missing_entries(current: str) -> Iterator[str]:
     if current not in dict(ROW.findall(read(TABLE))):
         yield f"{TABLE}: the table of versions has no row for {current}"
-    for name in listed("*CHANGELOG.md"):
-        if not re.search(rf"^## {re.escape(current)}\b", read(name), re.M):
-            yield f"{name}: has no section for {current}"
+    if not re.search(rf"^## {re.escape(current)}\b", read("CHANGELOG.md"), re.M):
+        yield f"CHANGELOG.md: has no section for {current}"
+
+
+def find_other_licences() -> Iterator[str]:
+    for name in LICENCE_COPIES:
+        if not (ROOT / name).is_file() or read(name) != read("LICENSE"):
+            yield f"{name}: must be a copy of LICENSE"
 
 
 def find_commits() -> Iterator[str]:
@@ -60,7 +67,7 @@ def find_commits() -> Iterator[str]:
 
 def main() -> int:
     current = re.findall(rf'^version = "{NUMBER}"', read("Cargo.toml"), re.M)[0]
-    problems = [*find_other_versions(current), *find_missing_entries(current), *find_commits()]
+    problems = [*find_other_versions(current), *find_missing_entries(current), *find_other_licences(), *find_commits()]
     print(*problems, f"versions: {len(problems)} problems with version {current}", sep="\n")
     return 1 if problems else 0
 

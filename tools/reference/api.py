@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 SITE = ROOT / "target/site/api"
 
-# Those that docs/architecture.md offers to programs.
+# Those for programs. verdict-protocol, verdict-raft-log and verdict-engine are internal.
 CRATES = [
     "verdict-client",
     "verdict-participant",
@@ -18,7 +18,6 @@ CRATES = [
     "verdict-proto",
     "verdict-types",
     "verdict-connect",
-    "verdict-compat",
     "verdict-server",
 ]
 # The package exports what its other modules offer.

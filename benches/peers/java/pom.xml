@@ -65,6 +65,31 @@
       <version>${atomikos.version}</version>
       <classifier>jakarta</classifier>
     </dependency>
+    <!-- Only to compile SeataRate, which runs with the libraries of ../seata/client.xml. -->
+    <dependency>
+      <groupId>io.seata</groupId>
+      <artifactId>seata-all</artifactId>
+      <version>2.0.0</version>
+      <scope>provided</scope>
+      <exclusions>
+        <exclusion>
+          <groupId>*</groupId>
+          <artifactId>*</artifactId>
+        </exclusion>
+      </exclusions>
+    </dependency>
+    <dependency>
+      <groupId>com.zaxxer</groupId>
+      <artifactId>HikariCP</artifactId>
+      <version>5.1.0</version>
+      <scope>provided</scope>
+      <exclusions>
+        <exclusion>
+          <groupId>*</groupId>
+          <artifactId>*</artifactId>
+        </exclusion>
+      </exclusions>
+    </dependency>
     <!-- For examples/java-bank, which CrashTest builds. -->
     <dependency>
       <groupId>dev.verdict</groupId>

@@ -1,6 +1,6 @@
 //! Text that may contain a password, and that may change while the program runs.
 
-use std::{fmt, fs, io, path::PathBuf};
+use std::{fmt, io, path::PathBuf};
 
 /// A connection string or a password. Read it for each new connection, so that a changed file needs no restart.
 #[derive(Clone, PartialEq, Eq)]
@@ -28,8 +28,8 @@ impl Secret {
     pub fn read(&self) -> Result<String, SecretError> {
         match self {
             Self::Text(text) => Ok(text.clone()),
-            Self::File(path) => match fs::read_to_string(path) {
-                Ok(text) => Ok(text.trim_start_matches('\u{feff}').trim().to_owned()),
+            Self::File(path) => match verdict_types::read_text(path) {
+                Ok(text) => Ok(text.trim().to_owned()),
                 Err(cause) => Err(SecretError { path: path.clone(), cause }),
             },
         }

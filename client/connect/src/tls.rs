@@ -117,8 +117,7 @@ pub(crate) fn advise(error: &dyn std::fmt::Debug) -> &'static str {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
-    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+    verdict_types::read_pem(path).map(String::into_bytes).map_err(|error| unusable(path, error))
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -17,6 +17,7 @@ use verdict_types::{BranchId, Conclusion, Outcome, Reason, ResourceName, StepOut
 
 use crate::{
     NotAnswered, OnePhase, Prepare, Purpose, Reservation, Settle, Settled, Stamp, Voted,
+    reservation::NoRecord,
     rules::{self, OnOnePhase, OnPrepare, OnSettle, Record},
 };
 
@@ -231,6 +232,7 @@ fn prepared(payload: Bytes, reservation: Reservation) -> Result<ReserveResult<Vo
             (row, Voted { output, ..Voted::PREPARED })
         }
         Reservation::Unavailable(why) => return Err(NotAnswered::unavailable(why)),
+        Reservation::NoRecord => return Err(NoRecord.into()),
         Reservation::ReadOnly => (Row::bare(Record::ReadOnly), Voted::READ_ONLY),
         Reservation::Refused(reason) => {
             let reason = refusal(reason);
@@ -358,6 +360,7 @@ fn concluded(_: Bytes, reservation: Reservation) -> Result<ReserveResult<Conclus
             ReserveResult { undo: false, confirm: !no_confirm, row: Row { result, ..committed }, answer }
         }
         Reservation::Unavailable(why) => return Err(NotAnswered::unavailable(why)),
+        Reservation::NoRecord => return Err(NoRecord.into()),
         Reservation::ReadOnly => {
             ReserveResult { undo: false, confirm: false, row: committed, answer: Conclusion::COMMITTED }
         }

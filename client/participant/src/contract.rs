@@ -140,19 +140,12 @@ pub trait ResourceManager: Send + Sync + fmt::Debug + 'static {
     /// Whether a prepared branch may be rolled back if its transaction is unknown to the cluster (presumed abort).
     /// False for a database that may have lost data it had acknowledged: there, only a recorded outcome ends a branch.
     fn allows_presumed_abort(&self) -> bool {
-        #[allow(deprecated, reason = "a manager written for 0.1.0 overrides the old name")]
-        self.presumes()
+        true
     }
 
     /// For a client whose calls share one connection: finds out whether that connection answers.
     #[doc(hidden)]
     fn ping(&self) -> Option<BoxFuture<'_, bool>> {
         None
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `allows_presumed_abort`")]
-    fn presumes(&self) -> bool {
-        true
     }
 }

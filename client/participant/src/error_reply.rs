@@ -13,6 +13,10 @@ pub struct ErrorReply {
     source: Box<dyn Error + Send + Sync>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("status {0}")]
+pub(crate) struct HttpStatus(pub(crate) u16);
+
 impl ErrorReply {
     /// The error for a reply that is an error, or invalid.
     pub fn wrap(what: String, cause: impl Into<Box<dyn Error + Send + Sync>>) -> NotAnswered {
@@ -20,6 +24,14 @@ impl ErrorReply {
             what: what.clone(),
             source: Some(Box::new(Self { text: what, source: cause.into() })),
         }
+    }
+
+    /// The status with which a participant that uses JSON over HTTP has replied, unless that was 200.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn http_status(error: &NotAnswered) -> Option<u16> {
+        let reply = error.source()?.downcast_ref::<Self>()?;
+        reply.source.downcast_ref().map(|HttpStatus(status)| *status)
     }
 
     #[must_use]

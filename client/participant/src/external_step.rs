@@ -20,18 +20,18 @@ use serde::de::DeserializeOwned;
 use verdict_client::{
     Clock as _, SystemClock,
     wire::{FromWire as _, ToWire},
-    with_causes,
 };
 use verdict_proto::v1;
 use verdict_types::{BranchId, Conclusion, Reason, StepOutput, StepResult, Vote};
 
 pub use self::journal::Journal;
-use self::journal::{DONE, NO_RECORD, REFUSED};
+use self::journal::{DONE, REFUSED};
 use crate::{
     Done, NotAnswered, OnePhase, Prepare, Reservation, ResourceManager, Settle, Settled, StepCall, StepContext,
     StepError, Voted,
     parking::{MARKER, Parked},
     records::Query,
+    reservation::NoRecord,
     step::reservation,
 };
 
@@ -239,7 +239,7 @@ impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
 
     async fn read(&self, asked: &Asked, record: u32) -> Result<Option<Answer>, NotAnswered> {
         match self.write_once(asked, record, None).await {
-            Err(error) if with_causes(&error).contains(NO_RECORD) => Ok(None),
+            Err(error) if std::error::Error::source(&error).is_some_and(|cause| cause.is::<NoRecord>()) => Ok(None),
             recorded => recorded.map(Some),
         }
     }
@@ -304,6 +304,7 @@ impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
                     // The call has taken effect, but its result cannot be kept. That is an error until the saga gives up.
                     Reservation::Refused(reason) if !is_given_up => Err(reason.text.into()),
                     Reservation::Unavailable(why) => Err(why.into()),
+                    Reservation::NoRecord => Err(NoRecord.into()),
                     Reservation::Refused(_) | Reservation::Reserved | Reservation::ReadOnly => Ok(Ok(Vec::new())),
                 },
             }

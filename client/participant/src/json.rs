@@ -9,6 +9,7 @@
 //!
 //! After any status but 200 the request is repeated, no earlier than `Retry-After` allows.
 
+use crate::error_reply::HttpStatus;
 use std::{
     io,
     pin::Pin,
@@ -232,18 +233,18 @@ impl JsonParticipant {
             if reply.status() != StatusCode::OK {
                 self.pauses.record(&key, reply.status(), reply.headers());
                 let what = format!("{}/{name} answered with status {}", self.url, reply.status().as_u16());
-                return Err(ErrorReply::wrap(what, ""));
+                return Err(ErrorReply::wrap(what, HttpStatus(reply.status().as_u16())));
             }
             let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
             Ok(body.map_err(|source| error("broke off its answer", source))?.to_bytes())
         };
         let reply = timeout(self.timeout, reply).await;
         let reply = reply.map_err(|late| error("did not answer in time", late.into()))??;
-        let mut json =
-            serde_json::Deserializer::from_slice(reply.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&reply));
         let unexpected = |cause: String| {
             ErrorReply::wrap(format!("{}/{name} answered with other JSON than expected", self.url), cause)
         };
+        let text = verdict_types::decode_text(&reply).map_err(|error| unexpected(error.to_string()))?;
+        let mut json = serde_json::Deserializer::from_str(&text);
         let parsed = serde_path_to_error::deserialize(&mut json).map_err(|error| unexpected(describe(&error)))?;
         json.end().map(|()| parsed).map_err(|error| unexpected(error.to_string()))
     }

@@ -23,8 +23,8 @@
 //! ```
 //!
 //! A service with a database of its own needs only three functions over a branch table: `sqlite`, `postgres::table` or
-//! `mysql::table` (features `sqlite`, `postgres`, `mysql`). Any other service implements [`ResourceManager`] with the
-//! transition table in [`rules`], and checks that with [`conformance`]. Either is served with [`Participants`].
+//! `mysql::table` (features `sqlite`, `postgres`, `mysql`). Any other service implements [`ResourceManager`],
+//! and checks that with [`conformance`]. Either is served with [`Participants`].
 //!
 //! An application that works in PostgreSQL, MariaDB or MySQL itself needs no service: `postgres::Postgres` and
 //! `mysql::Mysql` make its database sessions branches of its transactions. For sqlx there is the crate `verdict-sqlx`.
@@ -32,18 +32,15 @@
 //! | module | contents |
 //! |---|---|
 //! | crate root | [`ResourceManager`], the contract of a participant; [`Participants`], which serves it |
-//! | [`rules`] | the contract as a transition table |
 //! | [`conformance`] | tests that check a participant against the contract |
 //! | [`memory`] | a participant that keeps everything in memory |
 //! | `sqlite` | a branch table in a SQLite database |
 //! | `postgres`, `mysql` | sessions of applications, the agent that settles what they leave, and a branch table |
-//! | [`xa`] | what databases that support two-phase commit share |
 
 mod attachment;
 mod call;
 pub mod conformance;
 mod contract;
-mod deprecated;
 #[cfg(feature = "driver")]
 #[doc(hidden)]
 pub mod driver;
@@ -68,6 +65,7 @@ mod remote;
 mod reservation;
 #[cfg(not(madsim))]
 mod retry_after;
+#[doc(hidden)]
 pub mod rules;
 mod running;
 mod server;
@@ -81,6 +79,7 @@ mod table;
 mod trace;
 mod transaction_step;
 mod wire;
+#[doc(hidden)]
 pub mod xa;
 
 pub use verdict_client::{NotAnswered, Settled, Stamp, StepContext, StepOutput, StepResult, Voted};

@@ -1,5 +1,6 @@
 //! [`Reservation`], the answer of a service's code to Prepare.
 
+use verdict_client::NotAnswered;
 use verdict_types::{Reason, StepOutput};
 
 /// The result of a service's `reserve`.
@@ -16,4 +17,18 @@ pub enum Reservation {
     ReadOnly,
     /// What the handler has changed is undone.
     Refused(Reason),
+    /// For the journal of an external step: a call that only reads has found no record, and must not leave one.
+    #[doc(hidden)]
+    NoRecord,
+}
+
+/// The cause of the error for [`Reservation::NoRecord`].
+#[derive(Debug, thiserror::Error)]
+#[error("the provider's answer is not recorded")]
+pub(crate) struct NoRecord;
+
+impl From<NoRecord> for NotAnswered {
+    fn from(cause: NoRecord) -> Self {
+        Self::Unavailable { what: cause.to_string(), source: Some(Box::new(cause)) }
+    }
 }

@@ -4,6 +4,7 @@ use std::{
     error::Error,
     iter,
     panic::{AssertUnwindSafe, resume_unwind},
+    sync::Arc,
     time::Duration,
 };
 
@@ -11,7 +12,9 @@ use futures_util::FutureExt as _;
 use tokio::{runtime::Handle, time::timeout};
 use verdict_types::{Outcome, Reason, ReasonCode, Xid};
 
-use super::{CallError, Decision, RefusalCode, Transaction, TransactionStatus, Verdict, with_causes};
+use super::{
+    CallError, Decision, RefusalCode, Transaction, TransactionStatus, Verdict, services::FailureKind, with_causes,
+};
 
 pub(super) type WorkError = Box<dyn Error + Send + Sync>;
 
@@ -49,6 +52,9 @@ pub enum AtomicError {
 impl Verdict {
     /// Runs the closure in a new transaction, and commits it. An error or a panic of the closure rolls it back.
     ///
+    /// Within another such closure, or within a [joined request](crate::services), it joins that transaction and does not
+    /// commit. An error of the closure then aborts all of it. [`Self::independent`] does not join.
+    ///
     /// ```no_run
     /// # async fn book(verdict: &verdict_client::Verdict) -> Result<(), verdict_client::AtomicError> {
     /// verdict.atomic(async |tx| {
@@ -65,7 +71,10 @@ impl Verdict {
         &self,
         work: impl AsyncFnOnce(&mut Transaction) -> Result<T, WorkError>,
     ) -> Result<T, AtomicError> {
-        self.transaction().run(work).await
+        match self.scope_to_join() {
+            Some(scope) => self.run_part(scope, None, work).await,
+            None => self.transaction().run(work).await,
+        }
     }
 }
 
@@ -101,7 +110,10 @@ impl Transaction {
     pub async fn run<T>(self, work: impl AsyncFnOnce(&mut Self) -> Result<T, WorkError>) -> Result<T, AtomicError> {
         let mut running = Running { transaction: None, is_committing: false };
         let transaction = running.transaction.insert(self);
-        let result = match AssertUnwindSafe(async { work(transaction).await }).catch_unwind().await {
+        let scope = Arc::clone(&transaction.scope);
+        let worked = AssertUnwindSafe(scope.enter(async { work(transaction).await })).catch_unwind().await;
+        transaction.take_parts();
+        let result = match worked {
             Ok(Ok(value)) => {
                 running.is_committing = true;
                 transaction.finish().await.map(|()| value)
@@ -140,6 +152,7 @@ impl Transaction {
     fn may_be_victim(&self, error: &(dyn Error + 'static)) -> bool {
         let is_cancel = |cause| self.driven.values().any(|it| it.branch.is_cancel(cause));
         self.has_requested_commit()
+            || self.scope.state.lock().calls.failure().is_some()
             || self.may_be_committed()
             || self.conflict_code(error).is_some()
             || causes(error).any(is_cancel)
@@ -164,7 +177,8 @@ impl Transaction {
             // The application's error matters more than an unreachable cluster.
             Err(_) => None,
         };
-        match (recorded, self.conflict_code(&*error)) {
+        let has_conflict = self.scope.state.lock().calls.failure().is_some_and(|it| it.kind == FailureKind::Conflict);
+        match (recorded, self.conflict_code(&*error).or_else(|| has_conflict.then(String::new))) {
             (Some(reason), _) if reason.code != ReasonCode::Rollback || self.may_be_committed() => {
                 self.aborted(reason, Some(error))
             }
@@ -195,6 +209,6 @@ impl Transaction {
     }
 }
 
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+pub(super) fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(Some(error), |cause| (*cause).source())
 }

@@ -8,7 +8,7 @@ use verdict_proto::v1::{
     self, backup_log_client::BackupLogClient, backups_client::BackupsClient, restores_client::RestoresClient,
 };
 
-use super::{CallError, Verdict, error::explain_unimplemented};
+use super::{CallError, Verdict};
 
 impl Verdict {
     /// Reads the file of a backup, with all that was acknowledged before. The deadline applies to each piece of it.
@@ -32,7 +32,7 @@ impl Verdict {
         &self,
         mut write: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<Result<(), E>, CallError> {
-        let send = |channel, request| async move { BackupsClient::new(channel).backup(request).await.map_err(explain) };
+        let send = |channel, request| async move { BackupsClient::new(channel).backup(request).await };
         let mut chunks = self.caller.call_leader(self.deadline, v1::BackupRequest {}, send).await?;
         let start = Instant::now();
         let last = loop {
@@ -56,8 +56,7 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed.
     pub async fn restore_status(&self) -> Result<v1::RestoreStatus, CallError> {
-        let send =
-            |channel, request| async move { BackupsClient::new(channel).get_restore(request).await.map_err(explain) };
+        let send = |channel, request| async move { BackupsClient::new(channel).get_restore(request).await };
         self.caller.call(self.deadline, v1::GetRestoreRequest {}, send, Ok).await
     }
 
@@ -66,9 +65,7 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed, or another step has to come first.
     pub async fn advance_restore(&self, request: v1::AdvanceRestoreRequest) -> Result<v1::RestoreStatus, CallError> {
-        let send = |channel, request| async move {
-            BackupsClient::new(channel).advance_restore(request).await.map_err(explain)
-        };
+        let send = |channel, request| async move { BackupsClient::new(channel).advance_restore(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
@@ -77,8 +74,7 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed, or the cluster has not resumed after a restore.
     pub async fn list_frozen(&self, request: v1::ListFrozenRequest) -> Result<v1::ListFrozenResponse, CallError> {
-        let send =
-            |channel, request| async move { BackupsClient::new(channel).list_frozen(request).await.map_err(explain) };
+        let send = |channel, request| async move { BackupsClient::new(channel).list_frozen(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
@@ -87,7 +83,7 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed, contradicts the evidence, or needs `force`.
     pub async fn thaw(&self, request: v1::ThawRequest) -> Result<v1::RestoreStatus, CallError> {
-        let send = |channel, request| async move { BackupsClient::new(channel).thaw(request).await.map_err(explain) };
+        let send = |channel, request| async move { BackupsClient::new(channel).thaw(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 }
@@ -97,11 +93,7 @@ impl Verdict {
 impl Verdict {
     pub async fn read_log(&self, request: v1::ReadLogRequest) -> Result<v1::LogBatch, CallError> {
         let send = |channel, request| async move {
-            BackupLogClient::new(channel)
-                .max_decoding_message_size(usize::MAX)
-                .read_log(request)
-                .await
-                .map_err(explain_newer)
+            BackupLogClient::new(channel).max_decoding_message_size(usize::MAX).read_log(request).await
         };
         self.caller.call(self.deadline, request, send, Ok).await
     }
@@ -110,36 +102,22 @@ impl Verdict {
         &self,
         request: v1::ReadSnapshotRequest,
     ) -> Result<Streaming<v1::SnapshotChunk>, CallError> {
-        let send = |channel, request| async move {
-            BackupLogClient::new(channel).read_snapshot(request).await.map_err(explain_newer)
-        };
+        let send = |channel, request| async move { BackupLogClient::new(channel).read_snapshot(request).await };
         self.caller.call_leader(self.deadline, request, send).await
     }
 
     pub async fn review_frozen(&self, request: v1::ReviewRequest) -> Result<v1::ReviewResponse, CallError> {
-        let send =
-            |channel, request| async move { RestoresClient::new(channel).review(request).await.map_err(explain_newer) };
+        let send = |channel, request| async move { RestoresClient::new(channel).review(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
     pub async fn scan_records(&self, request: v1::ScanRecordsRequest) -> Result<v1::ScanRecordsResponse, CallError> {
-        let send = |channel, request| async move {
-            RestoresClient::new(channel).scan_records(request).await.map_err(explain_newer)
-        };
+        let send = |channel, request| async move { RestoresClient::new(channel).scan_records(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
     pub async fn close_restore(&self, request: v1::CloseRestoreRequest) -> Result<v1::RestoreStatus, CallError> {
-        let send =
-            |channel, request| async move { RestoresClient::new(channel).close(request).await.map_err(explain_newer) };
+        let send = |channel, request| async move { RestoresClient::new(channel).close(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
-}
-
-fn explain_newer(status: Status) -> Status {
-    explain_unimplemented(status, "following backups and guided restores")
-}
-
-fn explain(status: Status) -> Status {
-    explain_unimplemented(status, "backups")
 }

@@ -49,8 +49,6 @@ pub(crate) struct Caller {
 pub(super) struct CallerState {
     pub(super) routes: Routes,
     pub(super) xid_date: Option<XidDate>,
-    pub(super) reads_branch_names: bool,
-    pub(super) reads_origins: bool,
     random: StdRng,
 }
 
@@ -92,13 +90,7 @@ impl Caller {
         }
         let Options { attempt_timeout, backoff, .. } = *options;
         let authorization = options.token.as_deref().map(authorization).transpose()?;
-        let state = Arc::new(Mutex::new(CallerState {
-            routes,
-            xid_date: None,
-            reads_branch_names: false,
-            reads_origins: false,
-            random,
-        }));
+        let state = Arc::new(Mutex::new(CallerState { routes, xid_date: None, random }));
         Ok(Self {
             attempt_timeout,
             backoff,
@@ -145,11 +137,6 @@ impl Caller {
     pub(super) fn learn_members(&self, metadata: &tonic::metadata::MetadataMap) {
         if let Some(members) = metadata.get(wire::MEMBERS).and_then(|value| value.to_str().ok()) {
             self.state().routes.set_members(members);
-        }
-        if metadata.contains_key(wire::BRANCH_NAMES) {
-            let mut state = self.state();
-            state.reads_branch_names = true;
-            state.reads_origins |= metadata.contains_key(wire::VOTE_ORIGINS);
         }
         self.learn_date(metadata);
     }

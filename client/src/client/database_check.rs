@@ -1,6 +1,5 @@
 //! Whether a connection of the application leads to the database of a resource.
 
-use tonic::{Code, Response};
 use verdict_proto::v1::{self, databases_client::DatabasesClient};
 use verdict_types::ResourceName;
 
@@ -27,7 +26,7 @@ pub enum AgentPlace {
 }
 
 impl Verdict {
-    /// For `verdict-participant`, which reads `database` and `server`.
+    /// For `verdict-participant`, which reads `database`, `server` and `login`.
     ///
     /// # Errors
     /// [`CallError`] if the call failed.
@@ -37,17 +36,10 @@ impl Verdict {
         resource: &ResourceName,
         database: &str,
         server: &str,
+        login: &str,
         agent: AgentPlace,
     ) -> Result<DatabaseCheck, CallError> {
-        let send = |channel, request| async move {
-            match DatabasesClient::new(channel).check_database(request).await {
-                Err(status) if status.code() == Code::Unimplemented => {
-                    let unchecked = "the node runs an older program".to_owned();
-                    Ok(Response::new(v1::CheckDatabaseResponse { unchecked, ..Default::default() }))
-                }
-                reply => reply,
-            }
-        };
+        let send = |channel, request| async move { DatabasesClient::new(channel).check_database(request).await };
         let resource = resource.to_string();
         let database = database.to_owned();
         let server = server.to_owned();
@@ -55,6 +47,7 @@ impl Verdict {
             resource,
             database,
             server,
+            login: login.to_owned(),
             allow_participant: agent == AgentPlace::Participant,
         };
         let reply = self.caller.call(self.deadline, request, send, Ok).await?;

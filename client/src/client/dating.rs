@@ -7,7 +7,7 @@ use tonic::{Status, metadata::MetadataMap};
 use verdict_types::{LogTime, Xid};
 
 use super::{CallError, RefusalCode};
-use crate::wire::{XID_DATE, millis};
+use crate::wire::{XID_DATE, is_frozen, millis};
 
 const MISDATED: &str = "nothing has happened: the transaction began before this client knew that the cluster was restored. Start a new one";
 
@@ -40,8 +40,8 @@ impl XidDate {
 pub(super) fn refusal(status: &Status, xid: Xid, since_first_sent: Duration) -> Option<CallError> {
     let XidDate { frozen_before, date, .. } = XidDate::read(status.metadata())?;
     let is_new = millis(since_first_sent) < date.since(frozen_before).saturating_mul(2);
-    (is_new && xid.begun_at() < frozen_before && status.message().starts_with("FROZEN"))
-        .then(|| CallError::Refused { code: RefusalCode::Overloaded, text: MISDATED.to_owned() })
+    (is_new && xid.begun_at() < frozen_before && is_frozen(status))
+        .then(|| CallError::Refused { code: RefusalCode::Frozen, text: MISDATED.to_owned() })
 }
 
 impl CallError {
@@ -49,6 +49,6 @@ impl CallError {
     #[doc(hidden)]
     #[must_use]
     pub fn is_misdated(&self) -> bool {
-        matches!(self, Self::Refused { text, .. } if text == MISDATED)
+        self.code() == Some(RefusalCode::Frozen)
     }
 }

@@ -35,20 +35,29 @@ pub enum CallError {
     },
 }
 
-/// No refusal of a node begins so.
-const HEURISTIC: &str = "heuristic outcome: ";
-
 impl CallError {
-    /// Not a variant or a code of its own, because released programs match all of them.
     pub(super) fn heuristic(text: &str) -> Self {
-        Self::Refused { code: RefusalCode::Mismatch, text: format!("{HEURISTIC}{text}") }
+        Self::Refused { code: RefusalCode::Heuristic, text: text.to_owned() }
     }
 
     /// Whether a branch that this client drives has ended against the decision, or may have. Check the data, and do not
     /// run the work again. A repeated commit or rollback has the same error.
     #[must_use]
     pub fn is_heuristic(&self) -> bool {
-        matches!(self, Self::Refused { code: RefusalCode::Mismatch, text } if text.starts_with(HEURISTIC))
+        self.code() == Some(RefusalCode::Heuristic)
+    }
+
+    /// Whether the call may have taken effect. It has not if it was refused, or if this client has never reached a node.
+    #[must_use]
+    pub fn may_have_committed(&self) -> bool {
+        let Self::Unknown { last, .. } = self else { return false };
+        !last.source().is_some_and(|cause| cause.is::<NeverReached>())
+    }
+
+    /// Whether a restored cluster holds the call's transaction back.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        matches!(self, Self::Unknown { last, .. } if wire::is_frozen(last))
     }
 
     /// The refusal's code. `None` for [`CallError::Unknown`].
@@ -72,7 +81,7 @@ pub enum RefusalCode {
     /// The commit has started, so no branch can be added.
     Closed,
     /// The transaction already has other branches than these, or the branch has other contents. Look the transaction up
-    /// for its outcome. Also the code of a [heuristic outcome](CallError::is_heuristic).
+    /// for its outcome.
     Mismatch,
     /// The cluster had no room for new work before the deadline. This call had no effect; earlier calls for the same
     /// transaction did.
@@ -95,6 +104,10 @@ pub enum RefusalCode {
     Forbidden,
     /// The cluster's settings have changed since the given version. Read them again.
     Outdated,
+    /// A branch that this client drives has [ended against the decision](CallError::is_heuristic), or may have.
+    Heuristic,
+    /// The transaction began before this client knew that the cluster was restored. Nothing has happened: start a new one.
+    Frozen,
 }
 
 impl fmt::Display for RefusalCode {
@@ -114,6 +127,8 @@ impl fmt::Display for RefusalCode {
             Self::Fenced => "FENCED",
             Self::Forbidden => "FORBIDDEN",
             Self::Outdated => "OUTDATED",
+            Self::Heuristic => "HEURISTIC",
+            Self::Frozen => "FROZEN",
         })
     }
 }
@@ -124,13 +139,17 @@ pub(super) fn is_connection_refused(status: &Status) -> bool {
         .any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
+#[derive(Debug, Error)]
+#[error("{}", .0.message())]
+struct NeverReached(#[source] Status);
+
 /// For a client that has never reached a node.
 pub(super) fn explain_absence(last: Status) -> Status {
     let mut status = Status::unavailable(
         "cannot reach the cluster, so nothing has begun with this call (connection refused). Start one with \
          `verdict dev`, or check the addresses of the nodes",
     );
-    status.set_source(Arc::new(last));
+    status.set_source(Arc::new(NeverReached(last)));
     status
 }
 
@@ -180,20 +199,18 @@ pub(super) fn classify(status: &Status) -> ErrorClass {
         // Without a detail the error comes from the transport or a proxy. OUT_OF_RANGE: the message is larger than a
         // node accepts, and repeating it does not help.
         Detail::Unspecified if status.code() == Code::OutOfRange => ErrorClass::Refused(RefusalCode::Invalid),
+        Detail::Unspecified if status.code() == Code::Unimplemented => ErrorClass::Refused(RefusalCode::Invalid),
         Detail::Unspecified if status.code() == Code::ResourceExhausted => ErrorClass::Overloaded { retry_after },
         Detail::Unspecified => ErrorClass::Unanswered { leader, retry_after },
     }
 }
 
-/// Turns the reply of a node that is too old for a call into a refusal.
-pub(super) fn explain_unimplemented(status: tonic::Status, missing: &str) -> tonic::Status {
-    use verdict_proto::v1::{ErrorDetail, error_detail::Code};
-    if status.code() != tonic::Code::Unimplemented {
-        return status;
+/// The text of a refusal. UNIMPLEMENTED comes from gRPC itself or from a proxy, and has no advice.
+pub(super) fn refusal_text(status: &Status) -> String {
+    if status.code() == Code::Unimplemented {
+        return "the node lacks this call: it runs a release before 0.1.5, or a proxy does not pass all gRPC services of Verdict".to_owned();
     }
-    let text = format!("the node runs a program without {missing}: restart it with the new one");
-    let detail = ErrorDetail { code: Code::Invalid.into(), ..Default::default() };
-    crate::wire::status(tonic::Code::FailedPrecondition, &text, &detail)
+    status.message().to_owned()
 }
 
 #[cfg(test)]

@@ -2,15 +2,17 @@
 
 use std::{
     collections::BTreeMap,
+    sync::OnceLock,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
+use tokio::time::{Instant, sleep};
 use verdict_proto::v1::{
     self, branches_client::BranchesClient, sessions_client::SessionsClient, transactions_client::TransactionsClient,
 };
 use verdict_types::{
-    BranchId, BranchNumber, Credential, IdError, Key, SessionName, SessionRef, Settlement, State, Xid,
+    BranchId, BranchNumber, ClusterId, Credential, IdError, Key, SessionName, SessionRef, Settlement, State, Xid,
 };
 
 use super::{
@@ -33,7 +35,10 @@ pub struct Verdict {
     clock: Arc<dyn Clock>,
     pub(super) holds: bool,
     pub(super) names_branches: bool,
+    /// Whether `atomic` joins the current transaction.
+    pub(super) joins: bool,
     insecure: bool,
+    cluster: Arc<OnceLock<ClusterId>>,
 }
 
 impl Verdict {
@@ -49,7 +54,9 @@ impl Verdict {
             clock: options.clock,
             holds: true,
             names_branches: true,
+            joins: true,
             insecure: options.insecure,
+            cluster: Arc::default(),
         })
     }
 
@@ -104,8 +111,27 @@ impl Verdict {
     /// Opening a database gets one. A short program without a database uses [`Verdict::begin`].
     #[must_use]
     pub fn transaction(&self) -> Transaction {
+        Transaction::new(self.clone(), self.new_own_xid(), false)
+    }
+
+    pub(super) fn new_own_xid(&self) -> Xid {
         let xid = self.new_xid();
-        Transaction::new(self.clone(), if self.holds { xid.marked() } else { xid }, false)
+        if self.holds { xid.marked() } else { xid }
+    }
+
+    /// Asks only once. A node that has just started does not know the id yet.
+    pub(super) async fn cluster_id(&self) -> Result<ClusterId, CallError> {
+        let by = Instant::now() + self.deadline;
+        while Instant::now() < by {
+            if let Some(cluster) = self.cluster.get() {
+                return Ok(*cluster);
+            }
+            match self.cluster_status().await?.cluster {
+                Some(cluster) => return Ok(*self.cluster.get_or_init(|| cluster)),
+                None => sleep(Duration::from_millis(100)).await,
+            }
+        }
+        Err(CallError::Refused { code: RefusalCode::Overloaded, text: "the cluster has not formed yet".to_owned() })
     }
 
     /// A handle to a transaction that was started before, for example to repeat its commit or to roll it back after the
@@ -182,6 +208,9 @@ impl Verdict {
         session: Option<&SessionRef>,
     ) -> Result<Option<TransactionStatus>, CallError> {
         let xid = transaction.id();
+        if !timeout.is_zero() {
+            transaction.scope.set_timeout(timeout);
+        }
         let has_key = key.is_some();
         let request = v1::BeginRequest {
             xid: xid.to_wire(),
@@ -199,7 +228,9 @@ impl Verdict {
                 other => Err(NoAnswer::Retry(format!("asked to begin {xid}, got the status of {other}"))),
             }
         };
-        self.caller.call_multiplexed(self.deadline, request, (Some(transaction.id()), &transaction.is_sent), read).await
+        self.caller
+            .call_multiplexed(self.deadline, request, (Some(transaction.id()), &transaction.scope.is_sent), read)
+            .await
     }
 
     /// Opens a session, of which only the newest instance can work: all earlier instances are fenced.
@@ -242,7 +273,9 @@ impl Verdict {
             let is_complete = numbers.iter().all(|number| credentials.contains_key(number));
             if is_complete { Ok(credentials) } else { Err(WireError::Missing { field: "credentials" }.into()) }
         };
-        self.caller.call_multiplexed(self.deadline, request, (Some(transaction.id()), &transaction.is_sent), read).await
+        self.caller
+            .call_multiplexed(self.deadline, request, (Some(transaction.id()), &transaction.scope.is_sent), read)
+            .await
     }
 
     pub(super) async fn commit(
@@ -254,7 +287,7 @@ impl Verdict {
             .call_multiplexed(
                 transaction.commit_deadline(),
                 request,
-                (Some(transaction.id()), &transaction.is_sent),
+                (Some(transaction.id()), &transaction.scope.is_sent),
                 |reply| {
                     let credentials = credentials(&reply)?;
                     let is_settled = |it: &&v1::BranchStatus| {

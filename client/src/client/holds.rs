@@ -88,13 +88,13 @@ pub(super) struct Hold {
     /// Another request takes the key of a silent transaction, so that one is held before it has prepared anything.
     has_key: AtomicBool,
     /// Whether only this handle can commit, because it has the sessions.
-    drives: bool,
+    drives: AtomicBool,
 }
 
 impl Hold {
     pub(super) fn new(caller: Arc<Caller>, xid: Xid, is_needed: bool) -> Self {
-        let (is_started, is_handed_out, has_key) = Default::default();
-        Self { caller, xid, is_needed: is_needed.into(), is_started, is_handed_out, has_key, drives: false }
+        let (is_started, is_handed_out, has_key, drives) = Default::default();
+        Self { caller, xid, is_needed: is_needed.into(), is_started, is_handed_out, has_key, drives }
     }
 
     /// Holds the transaction until its outcome. Returns false if this client sends no holds.
@@ -126,10 +126,16 @@ impl Hold {
         self.start();
     }
 
+    /// Services prepare branches, and only this handle gets their votes.
+    pub(super) fn cover_calls(&self) {
+        self.drives.store(true, Relaxed);
+        self.hand_out();
+    }
+
     /// The handle drives a branch. If it drives all, none is prepared before its commit.
-    pub(super) fn drive(&mut self, drives_all: bool) {
-        self.drives = true;
-        if drives_all && !*self.is_handed_out.get_mut() && !*self.has_key.get_mut() {
+    pub(super) fn drive(&self, drives_all: bool) {
+        self.drives.store(true, Relaxed);
+        if drives_all && !self.is_handed_out.load(Relaxed) && !self.has_key.load(Relaxed) {
             self.release(|_, _| {});
         }
     }
@@ -160,7 +166,7 @@ impl Hold {
 impl Drop for Hold {
     fn drop(&mut self) {
         self.release(|held, count| {
-            if self.drives {
+            if self.drives.load(Relaxed) {
                 held.lingers_since = None;
             } else if self.is_handed_out.load(Relaxed) && count <= MAX_LINGERING {
                 held.lingers_since = Some(Instant::now());

@@ -301,9 +301,19 @@ impl Transaction {
         Err(CallError::Refused { code: RefusalCode::Invalid, text })
     }
 
-    pub(super) async fn commit_driven(&self) -> Result<Decision, CallError> {
+    pub(super) async fn prepare_driven(&self) {
         let within = Some(self.commit_deadline()).filter(|set| *set != DEFAULT_DEADLINE).unwrap_or(PREPARE_TIMEOUT);
         join_all(self.driven.iter().map(|(number, driven)| driven.prepare(self.branch(*number), within))).await;
+    }
+
+    /// Only for branches whose votes have not left this process.
+    pub(super) async fn roll_back_unlisted(&self) {
+        self.end_read_only(Outcome::Aborted).await;
+        self.settle_driven(|_| async { Some(Outcome::Aborted) }).await;
+    }
+
+    pub(super) async fn commit_driven(&self) -> Result<Decision, CallError> {
+        self.prepare_driven().await;
         match self.send_commit().await {
             Ok(decision) => {
                 let settled = self.settle_driven(|branch| self.confirm_outcome(decision.outcome, branch));
@@ -317,8 +327,7 @@ impl Transaction {
             Err(unknown @ CallError::Unknown { .. }) => Err(unknown),
             // No cluster has been asked to commit it, and this one would record no abort.
             Err(refused) if refused.is_misdated() => {
-                self.end_read_only(Outcome::Aborted).await;
-                self.settle_driven(|_| async { Some(Outcome::Aborted) }).await;
+                self.roll_back_unlisted().await;
                 Err(refused)
             }
             Err(refused @ CallError::Refused { .. }) => {
@@ -355,7 +364,7 @@ impl Transaction {
         self.disclose(decision.map_err(|error| self.find_damage().unwrap_or(error))?)
     }
 
-    async fn end_read_only(&self, outcome: Outcome) {
+    pub(super) async fn end_read_only(&self, outcome: Outcome) {
         let read_only = self.driven.iter().filter(|(_, driven)| driven.voted() == Some(Voted::READ_ONLY));
         join_all(read_only.map(|(number, driven)| async move {
             if timeout(self.commit_deadline(), driven.branch.end_read_only(outcome)).await.is_err() {

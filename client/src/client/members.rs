@@ -2,12 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tonic::Code;
 use verdict_proto::v1::{self, cluster_client::ClusterClient};
 use verdict_types::OperatorNote;
 
 use super::{CallError, Verdict};
-use crate::wire::{self, ToWire as _};
+use crate::wire::ToWire as _;
 
 /// In one step the leader may wait for other nodes to reply.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,19 +52,7 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed, or the change is not possible.
     pub async fn change_members(&self, change: &MemberChange, note: OperatorNote) -> Result<MemberProgress, CallError> {
-        let send = |channel, request| async move {
-            ClusterClient::new(channel).change_members(request).await.map_err(|status| match status.code() {
-                Code::Unimplemented => {
-                    let detail = v1::ErrorDetail { code: v1::error_detail::Code::Invalid.into(), ..Default::default() };
-                    wire::status(
-                        Code::FailedPrecondition,
-                        "a node runs an older program: upgrade the cluster first",
-                        &detail,
-                    )
-                }
-                _ => status,
-            })
-        };
+        let send = |channel, request| async move { ClusterClient::new(channel).change_members(request).await };
         let request = v1::ChangeMembersRequest { note: Some(note.to_wire()), ..change.0.clone() };
         let reply = self.caller.with_attempt_timeout(STEP_TIMEOUT).call(self.deadline, request, send, Ok).await?;
         let voters = reply.voters.into_iter().map(|voter| (voter.node, voter.address)).collect();

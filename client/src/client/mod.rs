@@ -21,6 +21,7 @@ mod members;
 mod multiplexer;
 mod operator;
 mod options;
+mod parts;
 mod points;
 mod probe;
 mod resources;
@@ -28,6 +29,8 @@ mod retry;
 mod retrying;
 mod routes;
 mod saga;
+mod scope;
+pub mod services;
 mod session;
 mod settings;
 mod started_saga;
@@ -64,6 +67,6 @@ pub use self::{
     step_details::{StepAttempts, StepDetails},
     stream_router::{StreamRetry, StreamRouter},
     transaction::Transaction,
-    versions::{ClusterUpgrade, NodeVersion},
+    versions::ClusterUpgrade,
     watch::{Step, Transition, Watch, WatchEvent, WatchQuery},
 };

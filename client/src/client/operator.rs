@@ -65,7 +65,7 @@ impl Verdict {
     }
 
     /// As [`Self::resolve`], if the transaction is still in the state `seen`, the `state` of a preview. The cluster compares
-    /// and decides in one step. Needs cluster version 5.
+    /// and decides in one step.
     ///
     /// # Errors
     /// As [`Self::resolve`], or [`RefusalCode::Outdated`](crate::RefusalCode::Outdated) if the transaction has changed.

@@ -2,17 +2,12 @@
 
 use verdict_proto::v1::{self, points_client::PointsClient};
 
-use super::{CallError, Verdict, error::explain_unimplemented};
-
-fn explain(status: tonic::Status) -> tonic::Status {
-    explain_unimplemented(status, "points")
-}
+use super::{CallError, Verdict};
 
 #[doc(hidden)]
 impl Verdict {
     pub async fn pause_commits(&self, request: v1::PauseCommitsRequest) -> Result<v1::PauseCommitsResponse, CallError> {
-        let send =
-            |channel, request| async move { PointsClient::new(channel).pause_commits(request).await.map_err(explain) };
+        let send = |channel, request| async move { PointsClient::new(channel).pause_commits(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
@@ -20,14 +15,12 @@ impl Verdict {
         &self,
         request: v1::ResumeCommitsRequest,
     ) -> Result<v1::ResumeCommitsResponse, CallError> {
-        let send =
-            |channel, request| async move { PointsClient::new(channel).resume_commits(request).await.map_err(explain) };
+        let send = |channel, request| async move { PointsClient::new(channel).resume_commits(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
     pub async fn record_point(&self, request: v1::RecordPointRequest) -> Result<(), CallError> {
-        let send =
-            |channel, request| async move { PointsClient::new(channel).record_point(request).await.map_err(explain) };
+        let send = |channel, request| async move { PointsClient::new(channel).record_point(request).await };
         self.caller.call(self.deadline, request, send, |_| Ok(())).await
     }
 }

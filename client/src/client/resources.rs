@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use verdict_proto::v1::{self, operator_client::OperatorClient};
-use verdict_types::{BranchId, Outcome, ResourceName, State};
+use verdict_types::{BranchId, ErrorKind, Outcome, ResourceName, State};
 
 use super::{CallError, Verdict};
 use crate::wire::FromWire as _;
@@ -17,6 +17,10 @@ pub struct ResourceStatus {
     pub reached: bool,
     /// Why it is not reached. Empty if this leader has not called it yet.
     pub error: String,
+    /// If there is an error: what it means.
+    pub error_kind: ErrorKind,
+    /// With [`ErrorKind::UnconfirmedIdentity`]: the identity that the database has now.
+    pub unconfirmed_identity: String,
     /// For a database: how many branches were prepared at the leader's last check.
     pub prepared_count: u64,
     /// The oldest prepared branches, at most 100.

@@ -9,7 +9,7 @@ use verdict_types::Xid;
 use super::{
     call::{Caller, NoAnswer},
     dating,
-    error::{CallError, ErrorClass, RefusalCode, classify, explain_absence, is_connection_refused},
+    error::{CallError, ErrorClass, RefusalCode, classify, explain_absence, is_connection_refused, refusal_text},
     probe::Health,
     window::Slot,
 };
@@ -84,9 +84,14 @@ impl Caller {
                     }
                 }
                 Some(Err(status)) => match classify(&status) {
+                    // A proxy may send it, and an earlier attempt may have arrived.
+                    ErrorClass::Refused(_) if status.code() == Code::Unimplemented && !only_overloaded => {
+                        let last = Box::new(Status::unimplemented(refusal_text(&status)));
+                        return Err(CallError::Unknown { waited: start.elapsed(), attempts, node, last });
+                    }
                     ErrorClass::Refused(code) => {
                         self.state().routes.record_answer(&node, None, Instant::now());
-                        return Err(CallError::Refused { code, text: status.message().to_owned() });
+                        return Err(CallError::Refused { code, text: refusal_text(&status) });
                     }
                     ErrorClass::Overloaded { retry_after } => {
                         slot.iter().for_each(Slot::record_overload);

@@ -96,6 +96,9 @@ impl Verdict {
         retries: Retries,
         work: impl AsyncFnOnce(&mut Transaction) -> Result<T, WorkError> + Clone,
     ) -> Result<T, AtomicError> {
+        if let Some(scope) = self.scope_to_join() {
+            return self.run_part(scope, key, work).await;
+        }
         let began = Instant::now();
         for attempt in 1..=retries.attempts {
             let transaction = self.begin_attempt(key, retries.timeout_after(began.elapsed())).await?;

@@ -20,12 +20,7 @@ use verdict_proto::v1::{
 use verdict_types::{BranchNumber, Outcome, Reason, ResourceName, RetryPolicy, State, StepKind, Xid};
 
 pub use self::message::Message;
-use super::{
-    CallError, RefusalCode, StartedSaga, TransactionStatus, Verdict,
-    call::NoAnswer,
-    handle::expired,
-    started_saga::{explain, explain_web_steps},
-};
+use super::{CallError, RefusalCode, StartedSaga, TransactionStatus, Verdict, call::NoAnswer, handle::expired};
 use crate::wire::{FromWire, ToWire, millis};
 
 /// The time limit of a saga that sets none.
@@ -143,7 +138,7 @@ impl SagaStep {
     }
 
     /// For a web service: puts values of earlier results into the payload. `("charge", "1/id")` sets its field `charge` to the
-    /// `id` that step 1 has returned. The payload is then not searched for `$result`. It needs cluster version 6.
+    /// `id` that step 1 has returned. The payload is then not searched for `$result`.
     #[must_use]
     pub fn references<'a>(self, references: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let references = references.into_iter().map(|(to, source)| Reference { to: to.into(), source: source.into() });
@@ -375,15 +370,13 @@ impl Saga {
         }
         let unsent = (!self.is_sent.swap(true, Relaxed)).then(|| self.xid());
         if !self.references.is_empty() {
-            let send = |channel, request| async move {
-                WebStepsClient::new(channel).run_saga(request).await.map_err(explain_web_steps)
-            };
+            let send = |channel, request| async move { WebStepsClient::new(channel).run_saga(request).await };
             let keep_aborted = self.keep_aborted;
             let references = self.references.clone();
             let request = v1::WebSagaRequest { saga: Some(request), keep_aborted, references };
             return Box::pin(self.verdict.caller.call_about(unsent, deadline, request, send, read)).await;
         }
-        let send = |channel, request| async move { SagasClient::new(channel).run(request).await.map_err(explain) };
+        let send = |channel, request| async move { SagasClient::new(channel).run(request).await };
         let request = v1::SagaRequest { saga: Some(request), keep_aborted: true };
         Box::pin(self.verdict.caller.call_about(unsent, deadline, request, send, read)).await
     }

@@ -100,16 +100,23 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed.
     pub async fn audit(&self, limit: u32, before: Option<u64>) -> Result<AuditPage, CallError> {
+        let read = |reply: v1::ListAuditResponse| {
+            let records = reply.records.into_iter().map(AuditRecord::from_wire).collect::<Result<_, _>>()?;
+            Ok(AuditPage { records, more: reply.more })
+        };
+        let send = |channel, request| async move { OperatorClient::new(channel).list_audit(request).await };
         self.caller
-            .call(
-                self.deadline,
-                v1::ListAuditRequest { limit, before_index: before.unwrap_or(0) },
-                |channel, request| async move { OperatorClient::new(channel).list_audit(request).await },
-                |reply| {
-                    let records = reply.records.into_iter().map(AuditRecord::from_wire).collect::<Result<_, _>>()?;
-                    Ok(AuditPage { records, more: reply.more })
-                },
-            )
+            .call(self.deadline, v1::ListAuditRequest { limit, before_index: before.unwrap_or(0) }, send, read)
             .await
+    }
+
+    /// Like [`Verdict::audit`], with the marks on changes of the settings.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn list_audit(&self, request: v1::ListAuditRequest) -> Result<v1::ListAuditResponse, CallError> {
+        let send = |channel, request| async move { OperatorClient::new(channel).list_audit(request).await };
+        self.caller.call(self.deadline, request, send, Ok).await
     }
 }

@@ -1,7 +1,6 @@
 //! Sagas that the cluster has accepted: finding them, waiting for them, and signals.
 
 use bytes::Bytes;
-use tonic::Status;
 use verdict_proto::v1::{
     self, saga_lists_client::SagaListsClient, sagas_client::SagasClient, web_steps_client::WebStepsClient,
 };
@@ -9,7 +8,6 @@ use verdict_types::{BranchNumber, Outcome, Xid};
 
 use super::{
     CallError, Decision, RefusalCode, Saga, SagaOutcome, StepDetails, TransactionStatus, Verdict, call::NoAnswer,
-    error::explain_unimplemented,
 };
 use crate::wire::{FromWire as _, ToWire as _};
 
@@ -105,10 +103,7 @@ impl Verdict {
     /// [`CallError`] if the call failed.
     #[doc(hidden)]
     pub async fn list_sagas(&self, request: v1::ListSagasRequest) -> Result<v1::ListSagasResponse, CallError> {
-        let send = |channel, request| async move {
-            let reply = SagaListsClient::new(channel).list(request).await;
-            reply.map_err(|status| explain_unimplemented(status, "lists of sagas"))
-        };
+        let send = |channel, request| async move { SagaListsClient::new(channel).list(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
@@ -118,9 +113,7 @@ impl Verdict {
     /// [`CallError`] if the call failed.
     #[doc(hidden)]
     pub async fn list_parked(&self, request: v1::ListParkedRequest) -> Result<v1::ListParkedResponse, CallError> {
-        let send = |channel, request| async move {
-            WebStepsClient::new(channel).list_parked(request).await.map_err(explain_web_steps)
-        };
+        let send = |channel, request| async move { WebStepsClient::new(channel).list_parked(request).await };
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
@@ -129,9 +122,7 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed.
     pub async fn force_retry(&self, xid: Xid) -> Result<TransactionStatus, CallError> {
-        let send = |channel, request| async move {
-            WebStepsClient::new(channel).force_retry(request).await.map_err(explain_web_steps)
-        };
+        let send = |channel, request| async move { WebStepsClient::new(channel).force_retry(request).await };
         let read = |reply| Ok(TransactionStatus::from_wire(reply)?);
         self.caller.call(self.deadline, v1::ForceRetryRequest { xid: xid.to_wire() }, send, read).await
     }
@@ -177,12 +168,12 @@ impl Verdict {
             Signal::Reject(reason) => (v1::Vote::Refused, Bytes::new(), reason),
         };
         let request = v1::SignalRequest { xid: xid.to_wire(), step, vote: vote.into(), reason, result };
-        let send = |channel, request| async move { SagasClient::new(channel).signal(request).await.map_err(explain) };
+        let send = |channel, request| async move { SagasClient::new(channel).signal(request).await };
         self.caller.call(self.deadline, request, send, read_status).await
     }
 
     async fn find(&self, request: v1::FindSagaRequest) -> Result<SagaStatus, CallError> {
-        let send = |channel, request| async move { SagasClient::new(channel).find(request).await.map_err(explain) };
+        let send = |channel, request| async move { SagasClient::new(channel).find(request).await };
         self.caller.call(self.deadline, request, send, read_status).await
     }
 }
@@ -196,12 +187,4 @@ fn read_status(v1::SagaStatus { transaction, key, inputs, steps }: v1::SagaStatu
         inputs: inputs.into_iter().map(|input| (input.number, input.value)).collect(),
         steps: steps.into_iter().map(StepDetails::from_wire).collect::<Result<_, _>>()?,
     })
-}
-
-pub(super) fn explain(status: Status) -> Status {
-    explain_unimplemented(status, "the service Sagas")
-}
-
-pub(super) fn explain_web_steps(status: Status) -> Status {
-    explain_unimplemented(status, "declared references and parked steps")
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use verdict_types::{
-    BranchId, BranchNumber, Caller, ClusterId, Credential, LogTime, OperatorNote, Outcome, Reason, ResourceName,
-    Settlement, State, StepKind, Vote, Xid,
+    BranchId, BranchNumber, Caller, ClusterId, Credential, ErrorKind, LogTime, OperatorNote, Outcome, Reason,
+    ResourceName, Settlement, State, StepKind, Vote, Xid,
 };
 
 use super::{Stamp, Transaction, Voted};
@@ -73,6 +73,8 @@ pub struct TransactionStatus {
     pub notes: Vec<(LogTime, OperatorNote)>,
     /// Whether it is an open saga.
     pub is_saga: bool,
+    /// Whether the cluster was restored from a backup, and the transaction waits until an admin thaws it.
+    pub is_frozen: bool,
     /// What the steps of a saga have returned, as far as that is recorded and kept.
     pub results: Vec<(BranchNumber, Vec<u8>)>,
 }
@@ -92,6 +94,8 @@ pub struct BranchStatus {
     pub settlement: Option<Settlement>,
     /// The participant's last error, if the branch waits for the participant. Empty if there is none.
     pub last_error: String,
+    /// If there is an error: what it means.
+    pub error_kind: ErrorKind,
     /// If there is an error: the leader's failed attempts to reach the participant.
     pub failed_attempts: u32,
     /// If there is an error: the time until the next attempt. Zero if one is in progress.

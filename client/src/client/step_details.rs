@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use verdict_proto::v1;
-use verdict_types::{BranchNumber, LogTime, Reason, Settlement, StepKind};
+use verdict_types::{BranchNumber, ErrorKind, LogTime, Reason, Settlement, StepKind};
 
 use crate::wire::{FromWire, WireError};
 
@@ -41,6 +41,8 @@ pub struct StepAttempts {
     /// 0 for a signal or timer. The latest attempts of a leader that died may be missing.
     pub attempts: u32,
     pub last_error: Option<String>,
+    /// If there is an error: what it means.
+    pub error_kind: ErrorKind,
 }
 
 impl FromWire<v1::StepDetails> for StepDetails {
@@ -49,6 +51,7 @@ impl FromWire<v1::StepDetails> for StepDetails {
             started_at: LogTime::from_millis(call.started_ms),
             ended_at: (call.ended_ms != 0).then(|| LogTime::from_millis(call.ended_ms)),
             attempts: call.attempts,
+            error_kind: crate::wire::error_kind(call.error_kind),
             last_error: Some(call.last_error).filter(|error| !error.is_empty()),
         };
         Ok(Self {

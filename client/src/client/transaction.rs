@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -12,11 +12,15 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use verdict_proto::v1;
-use verdict_types::{BranchId, BranchNumber, Credential, ResourceName, SessionRef, Xid};
+use verdict_types::{BranchId, BranchNumber, Credential, Outcome, ReasonCode, ResourceName, SessionRef, Xid};
 
 use super::{
-    Branch, CallError, Decision, Enlisted, LocalBranch, RefusalCode, Verdict, Voted, handle::CommitReply, holds::Hold,
+    Branch, CallError, Decision, Enlisted, LocalBranch, RefusalCode, Verdict, Voted,
+    handle::CommitReply,
+    holds::Hold,
     local::DrivenBranch,
+    scope::Scope,
+    services::{Failure, FailureKind},
 };
 use crate::{
     context::{ContextError, TransactionContext},
@@ -30,23 +34,24 @@ use crate::{
 #[derive(Debug)]
 pub struct Transaction {
     pub(super) verdict: Verdict,
-    /// Replaced at its first use, if the client has learnt by then that a restore has frozen it.
-    proposed_xid: Xid,
-    /// Whether the cluster may know the transaction.
-    pub(super) is_sent: AtomicBool,
+    pub(super) scope: Arc<Scope>,
+    /// Whether it has joined a transaction that another handle or another service commits.
+    pub(super) is_part: bool,
+    /// The number of a part's next branch.
+    random_number: Option<BranchNumber>,
     has_requested_commit: AtomicBool,
-    branches: BTreeMap<BranchNumber, Branch>,
+    /// Boxed, because the map makes room for eleven entries at once, and most transactions have two.
+    pub(super) branches: BTreeMap<BranchNumber, Box<Branch>>,
     /// Branches that this client prepares and settles itself.
     pub(super) driven: BTreeMap<BranchNumber, DrivenBranch>,
     credentials: Mutex<BTreeMap<BranchNumber, Credential>>,
     vote_timeout: Duration,
-    last_resource: Option<BranchNumber>,
+    pub(super) last_resource: Option<BranchNumber>,
     session: Option<SessionRef>,
     /// The last branch number that was reserved for a call.
     last_call: Option<BranchNumber>,
     /// For Begin. 0 if the work is not known in advance.
     pub(super) work_digest: u64,
-    hold: OnceLock<Hold>,
 }
 
 impl Transaction {
@@ -54,11 +59,19 @@ impl Transaction {
     pub const MAX_PAYLOAD: usize = 4096;
 
     pub(super) fn new(verdict: Verdict, xid: Xid, is_sent: bool) -> Self {
+        Self::of(Arc::new(Scope::new(verdict, xid, is_sent)))
+    }
+
+    pub(super) fn part_of(scope: Arc<Scope>) -> Self {
+        Self { is_part: true, random_number: Some(scope.random_number()), ..Self::of(scope) }
+    }
+
+    fn of(scope: Arc<Scope>) -> Self {
         Self {
-            hold: OnceLock::new(),
-            verdict,
-            proposed_xid: xid,
-            is_sent: AtomicBool::new(is_sent),
+            verdict: scope.verdict.clone(),
+            scope,
+            is_part: false,
+            random_number: None,
             has_requested_commit: AtomicBool::new(false),
             branches: BTreeMap::new(),
             driven: BTreeMap::new(),
@@ -72,13 +85,7 @@ impl Transaction {
     }
 
     pub(super) fn hold(&self) -> &Hold {
-        self.hold.get_or_init(|| {
-            let verdict = &self.verdict;
-            let xid = self.proposed_xid;
-            let is_frozen = verdict.caller.state().xid_date.is_some_and(|date| date.freezes(xid));
-            let xid = if is_frozen && !self.is_sent.load(Relaxed) { verdict.transaction().proposed_xid } else { xid };
-            Hold::new(Arc::clone(&verdict.caller), xid, verdict.holds && xid.is_marked())
-        })
+        self.scope.hold()
     }
 
     /// The xid, without starting the holds.
@@ -137,21 +144,22 @@ impl Transaction {
                 format!("the payload of branch {number} has {length} bytes, the limit is {}", Self::MAX_PAYLOAD),
             );
         }
-        if self.last_call.is_some() && number > TransactionContext::MAX_STEP {
+        if !self.is_part && self.last_call.is_some() && number > TransactionContext::MAX_STEP {
             let text = format!(
                 "branch number {number} is reserved for nested calls: with calls, a transaction has numbers up to {}",
                 TransactionContext::MAX_STEP
             );
             return refused(RefusalCode::Invalid, text);
         }
-        if self.branches.get(&number).is_some_and(|known| *known != branch) {
+        if self.branches.get(&number).is_some_and(|known| **known != branch) {
             return refused(RefusalCode::Mismatch, format!("there is already a different branch {number}"));
         }
         // A payload without a vote is for a participant, which the cluster asks to prepare. That needs no hold.
         if branch.payload.is_empty() || branch.vote.is_some() {
             self.hold().start();
         }
-        self.branches.insert(number, branch);
+        self.branches.insert(number, Box::new(branch));
+        self.random_number = self.is_part.then(|| self.scope.random_number());
         Ok(BranchId { xid: self.id(), number })
     }
 
@@ -167,6 +175,9 @@ impl Transaction {
     pub fn call_context(&mut self) -> Result<TransactionContext, CallError> {
         let number = self.next_number();
         let used_up = |error: ContextError| CallError::Refused { code: RefusalCode::Invalid, text: error.to_string() };
+        if self.is_part {
+            return self.scope.next_context().map_err(used_up);
+        }
         if number > TransactionContext::MAX_STEP {
             return Err(used_up(ContextError::Step { step: number }));
         }
@@ -197,13 +208,12 @@ impl Transaction {
     pub fn drive_locally(&mut self, number: BranchNumber, branch: Arc<dyn LocalBranch>) -> Result<(), CallError> {
         self.branch_mut(number)?;
         self.driven.insert(number, DrivenBranch::new(branch));
-        let hold = self.hold.get_mut().expect("adding the branch has fixed the xid");
-        hold.drive(self.driven.len() == self.branches.len());
+        self.hold().drive(!self.is_part && self.driven.len() == self.branches.len());
         Ok(())
     }
 
     fn branch_mut(&mut self, number: BranchNumber) -> Result<&mut Branch, CallError> {
-        self.branches.get_mut(&number).ok_or_else(|| {
+        self.branches.get_mut(&number).map(Box::as_mut).ok_or_else(|| {
             let text = format!("there is no branch {number}: add it first");
             CallError::Refused { code: RefusalCode::UnknownBranch, text }
         })
@@ -241,13 +251,16 @@ impl Transaction {
         if self.branches.is_empty() {
             return Ok(());
         }
-        let credentials = self.verdict.enlist(self, self.branches.values().cloned().collect()).await?;
+        self.check_is_owner()?;
+        let credentials =
+            self.verdict.enlist(self, self.branches.values().map(|branch| Branch::clone(branch)).collect()).await?;
         self.credentials.lock().extend(credentials);
         Ok(())
     }
 
     async fn register(&self, branch: BranchId) -> Result<Enlisted, CallError> {
-        let branches = self.branches.get(&branch.number).cloned().into_iter().collect();
+        self.check_is_owner()?;
+        let branches = self.branches.get(&branch.number).map(Box::as_ref).cloned().into_iter().collect();
         let credential = self.verdict.enlist(self, branches).await?[&branch.number];
         self.credentials.lock().insert(branch.number, credential);
         Ok(Enlisted { branch, credential })
@@ -271,13 +284,45 @@ impl Transaction {
     /// - [`RefusalCode::Invalid`], without any effect, while the application still uses the connection of a branch that
     ///   this client drives.
     pub async fn commit(&self) -> Result<Decision, CallError> {
+        self.check_may_commit()?;
         self.check_connections_are_free()?;
-        self.has_requested_commit.store(true, Relaxed);
-        if self.driven.is_empty() {
-            return self.send_commit().await;
+        if !self.has_requested_commit()
+            && let Err(failure) = self.end_work().await
+        {
+            return Box::pin(self.roll_back_after(failure)).await;
         }
-        self.hold().start();
-        self.commit_driven().await
+        self.has_requested_commit.store(true, Relaxed);
+        let decision = if self.driven.is_empty() {
+            self.send_commit().await?
+        } else {
+            self.hold().start();
+            self.commit_driven().await?
+        };
+        if decision.outcome == Outcome::Committed {
+            self.await_services().await?;
+        }
+        Ok(decision)
+    }
+
+    /// Fails if a commit would leave out the work of a call or of a part.
+    async fn end_work(&self) -> Result<(), Failure> {
+        {
+            let state = &mut *self.scope.state.lock();
+            if !state.parts.is_empty() {
+                state.calls.fail(Failure::refused("the closure has committed, and left out an inner atomic"));
+            }
+            state.calls.close().map_or(Ok(()), Err)?;
+        }
+        self.commit_receipts().await
+    }
+
+    /// A reason that the cluster has recorded before says more: it may have cancelled the service's statement.
+    async fn roll_back_after(&self, Failure { kind, text }: Failure) -> Result<Decision, CallError> {
+        let mut decision = self.rollback(text).await?;
+        if let Some(reason) = decision.reason.as_mut().filter(|reason| reason.code == ReasonCode::Rollback) {
+            reason.retryable = kind == FailureKind::Conflict;
+        }
+        Ok(decision)
     }
 
     pub(super) fn has_requested_commit(&self) -> bool {
@@ -292,15 +337,16 @@ impl Transaction {
             let branch = Branch {
                 vote: voted.or_else(|| branch.vote.clone()),
                 payload: payload.unwrap_or_else(|| branch.payload.clone()),
-                ..branch.clone()
+                ..Branch::clone(branch)
             };
             let credential = self.credential(branch.number).map(ToWire::to_wire).unwrap_or_default();
             let may_be_prepared = driven.is_some_and(DrivenBranch::may_be_prepared);
             v1::Branch { credential, may_be_prepared, ..branch.to_wire() }
         });
+        let of_services = self.scope.state.lock().calls.prepared.branches.clone();
         let request = v1::CommitRequest {
             xid: self.id().to_wire(),
-            branches: branches.collect(),
+            branches: branches.chain(of_services).collect(),
             vote_timeout_ms: millis(self.vote_timeout),
             delegate: self.last_resource,
             session: self.session.clone().map(ToWire::to_wire),
@@ -309,6 +355,7 @@ impl Transaction {
         self.hold().end();
         self.credentials.lock().extend(credentials);
         settled.iter().filter_map(|number| self.driven.get(number)).for_each(DrivenBranch::record_settled_by_cluster);
+        self.scope.state.lock().settled.extend(settled);
         Ok(decision)
     }
 
@@ -326,17 +373,29 @@ impl Transaction {
     /// # Errors
     /// Those of [`Transaction::commit`].
     pub async fn rollback(&self, reason: impl Into<String>) -> Result<Decision, CallError> {
+        let reason = reason.into();
+        if self.is_part {
+            self.scope.fail(Failure::refused(&reason));
+        }
+        self.check_is_owner()?;
         self.check_connections_are_free()?;
         self.hold().end();
-        if self.driven.is_empty() {
-            self.send_rollback(reason.into()).await
-        } else {
-            self.rollback_driven(reason.into()).await
+        let failure = self.scope.state.lock().calls.close();
+        let decision =
+            if self.driven.is_empty() { self.send_rollback(reason).await } else { self.rollback_driven(reason).await };
+        if decision.as_ref().is_ok_and(|decision| decision.outcome == Outcome::Aborted) {
+            self.release_services().await;
+        }
+        match failure {
+            Some(Failure { kind: FailureKind::Mixed, text }) => {
+                Err(CallError::heuristic(&format!("transaction {} rolled back, but {text}. Check the data", self.id())))
+            }
+            _ => decision,
         }
     }
 
     pub(super) async fn send_rollback(&self, reason: String) -> Result<Decision, CallError> {
-        self.verdict.rollback(self.id(), self.is_sent.load(Relaxed), reason).await
+        self.verdict.rollback(self.id(), self.scope.is_sent.load(Relaxed), reason).await
     }
 
     /// For a branch that this client will drive. Unlike [`Transaction::xid`], it does not start the holds.
@@ -350,19 +409,15 @@ impl Transaction {
     #[doc(hidden)]
     #[must_use]
     pub fn names_branches(&self) -> bool {
-        self.verdict.names_branches && self.verdict.caller.state().reads_branch_names
-    }
-
-    /// Whether the votes of its branches should say where in their databases they were prepared.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn sends_origins(&self) -> bool {
-        self.verdict.caller.state().reads_origins
+        self.verdict.names_branches
     }
 
     /// The number of the next branch that [`Transaction::add`] adds.
     #[must_use]
     pub fn next_number(&self) -> BranchNumber {
+        if let Some(number) = self.random_number {
+            return number;
+        }
         let last_branch = self.branches.last_key_value().map(|(number, _)| *number);
         last_branch.max(self.last_call).map_or(1, |number| number.saturating_add(1))
     }

@@ -329,8 +329,7 @@ fn find_end(verifier: &dyn ClientCertVerifier, own: &CertificateDer<'_>, rest: &
 
 /// Reads a file without byte-order marks. Files that were joined may have several.
 fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
-    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
+    verdict_types::read_pem(path).map(String::into_bytes).map_err(|error| file_error(path, error))
 }
 
 fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {

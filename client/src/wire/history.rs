@@ -122,7 +122,7 @@ impl ToWire for AuditRecord {
     fn to_wire(self) -> v1::AuditRecord {
         let OperatorNote { who, why } = self.note;
         let note = Some(v1::OperatorNote { who, why, at_ms: self.at.as_millis() });
-        v1::AuditRecord { index: self.index, note, action: self.action }
+        v1::AuditRecord { index: self.index, note, action: self.action, changes_settings: None }
     }
 }
 

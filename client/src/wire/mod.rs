@@ -2,6 +2,7 @@
 //!
 //! Incoming messages are parsed once, into types that are always valid. A [`WireError`] names the invalid field.
 
+mod error_kind;
 mod history;
 mod participant;
 mod reports;
@@ -22,7 +23,7 @@ use verdict_types::{
 };
 
 #[doc(hidden)]
-pub use self::trace::CallerTrace;
+pub use self::{error_kind::error_kind, trace::CallerTrace};
 use crate::{Branch, Instruction, NotAnswered, Stamp, Voted, with_causes};
 
 /// Reply metadata key of the leader's node id, in decimal.
@@ -137,19 +138,14 @@ pub fn status(code: Code, text: impl Into<String>, detail: &v1::ErrorDetail) -> 
 #[must_use]
 pub fn detail(status: &Status) -> Option<v1::ErrorDetail> {
     let rich = RichStatus::decode(status.details()).unwrap_or_default();
-    match rich.details.iter().find(|detail| detail.type_url == DETAIL_TYPE) {
-        Some(detail) => v1::ErrorDetail::decode(&*detail.value).ok(),
-        None => bare_detail(status),
-    }
+    let detail = rich.details.iter().find(|detail| detail.type_url == DETAIL_TYPE)?;
+    v1::ErrorDetail::decode(&*detail.value).ok()
 }
 
-/// A node with `bare_error_details` sends the detail alone, and always with a message. A proxy's `google.rpc.Status` may
-/// decode as a detail too. It repeats the number of the status, which a node does only for UNAUTHENTICATED.
-fn bare_detail(status: &Status) -> Option<v1::ErrorDetail> {
-    let detail = v1::ErrorDetail::decode(status.details()).ok()?;
-    let repeats_status = detail.code == i32::from(status.code()) && status.code() != Code::Unauthenticated;
-    let is_of_proxy = repeats_status || status.message().is_empty() || detail.leader_address.contains(char::is_control);
-    (detail.code != 0 && !is_of_proxy).then_some(detail)
+/// Whether a restored cluster holds the call's transaction back.
+#[must_use]
+pub fn is_frozen(status: &Status) -> bool {
+    detail(status).is_some_and(|detail| detail.frozen)
 }
 
 fn present<T>(field: &'static str, value: Option<T>) -> Result<T, WireError> {
@@ -357,6 +353,7 @@ impl ToWire for Branch {
             reason,
             credential: Bytes::new(),
             may_be_prepared: false,
+            forgotten: false,
         }
     }
 }

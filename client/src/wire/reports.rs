@@ -19,6 +19,7 @@ impl FromWire<v1::BranchStatus> for BranchStatus {
             reason: reason(wire.reason)?,
             settlement: Option::from_wire(wire.settlement)?,
             last_error: wire.last_error,
+            error_kind: super::error_kind(wire.error_kind),
             failed_attempts: wire.failed_attempts,
             next_attempt: Duration::from_millis(wire.next_attempt_ms),
             kind: StepKind::from_wire(wire.kind)?,
@@ -46,6 +47,7 @@ impl FromWire<v1::TransactionStatus> for TransactionStatus {
                 .map(|word| (LogTime::from_millis(word.at_ms), OperatorNote { who: word.who, why: word.why }))
                 .collect(),
             is_saga: wire.saga,
+            is_frozen: wire.frozen,
             results: wire.results.into_iter().map(|result| (result.number, result.value.into())).collect(),
         })
     }

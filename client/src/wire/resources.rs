@@ -14,6 +14,8 @@ impl FromWire<v1::ResourceStatus> for ResourceStatus {
             resource: ResourceName::try_from(wire.resource)?,
             reached: wire.reached,
             error: wire.error,
+            error_kind: super::error_kind(wire.error_kind),
+            unconfirmed_identity: wire.unconfirmed_identity,
             prepared_count: wire.prepared_count,
             prepared: wire.prepared.into_iter().map(PreparedBranch::from_wire).collect::<Result<_, _>>()?,
             unsettled: wire.unsettled,

@@ -17,6 +17,7 @@ use tonic::{
 use verdict_proto::v1::{
     self,
     branches_server::{Branches, BranchesServer},
+    databases_server::{Databases, DatabasesServer},
     operator_server::{Operator, OperatorServer},
     transactions_server::{Transactions, TransactionsServer},
 };
@@ -91,6 +92,7 @@ impl Node {
         let router = Server::builder()
             .add_service(TransactionsServer::new(service.clone()))
             .add_service(BranchesServer::new(service.clone()))
+            .add_service(DatabasesServer::new(service.clone()))
             .add_service(OperatorServer::new(service));
         let server = tokio::spawn(async move { router.serve_with_incoming(incoming).await.unwrap() });
         Self { address, calls, committed, server }
@@ -269,6 +271,17 @@ impl Transactions for Service {
             Answer::Fails(status) => Err(status),
             other => Err(Status::internal(format!("{other:?} is not an answer to this call"))),
         }
+    }
+}
+
+#[tonic::async_trait]
+impl Databases for Service {
+    async fn check_database(
+        &self,
+        _: Request<v1::CheckDatabaseRequest>,
+    ) -> Result<Response<v1::CheckDatabaseResponse>, Status> {
+        let unchecked = "this node has no databases".to_owned();
+        Ok(Response::new(v1::CheckDatabaseResponse { unchecked, ..Default::default() }))
     }
 }
 

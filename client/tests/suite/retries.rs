@@ -216,6 +216,20 @@ async fn calls_are_retried_after_every_error_that_leaves_the_outcome_open() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_call_that_the_node_lacks_ends_at_once_and_hides_no_earlier_attempt() {
+    pace_clock();
+    for (lost_replies, code) in [(0, Some(RefusalCode::Invalid)), (1, None)] {
+        let status =
+            move |before| if before < lost_replies { Status::unavailable("") } else { Status::unimplemented("") };
+        let node = Node::start(move |before| Answer::Fails(status(before)));
+        let verdict = Verdict::new(options(&[node.address])).unwrap();
+        let error = verdict.get(verdict.new_xid()).await.unwrap_err();
+        assert_eq!((error.code(), node.call_count()), (code, lost_replies + 1));
+        assert!(error.to_string().contains("a release before 0.1.5"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn refused_calls_are_not_retried() {
     pace_clock();
     for (code, detail, expected) in [

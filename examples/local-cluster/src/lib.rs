@@ -10,8 +10,9 @@ use tonic::transport::server::{Server, TcpIncoming};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
-        branches_server::BranchesServer, cluster_server::ClusterServer, holds_server::HoldsServer,
-        operator_server::OperatorServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
+        branches_server::BranchesServer, cluster_server::ClusterServer, databases_server::DatabasesServer,
+        holds_server::HoldsServer, operator_server::OperatorServer, sessions_server::SessionsServer,
+        transactions_server::TransactionsServer,
     },
 };
 use verdict_raft_log::NodeId;
@@ -43,6 +44,7 @@ pub async fn start(data: &Path, resources: &[(&str, ParticipantAddress)]) -> Res
             .add_service(TransactionsServer::new(services.transactions()))
             .add_service(SessionsServer::new(services.sessions()))
             .add_service(BranchesServer::new(services.branches()))
+            .add_service(DatabasesServer::new(services.databases()))
             .add_service(HoldsServer::new(services.holds()))
             .add_service(ClusterServer::new(services.cluster()))
             .add_service(OperatorServer::new(services.operator()))

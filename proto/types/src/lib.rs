@@ -12,19 +12,21 @@
 
 mod caller;
 mod credential;
-mod deprecated;
+mod error_kind;
 mod finite;
 mod ids;
 mod saga;
 mod server;
 mod shorten;
 mod step;
+mod text;
 mod transaction;
 mod url_secrets;
 mod vocabulary;
 
 pub use caller::{Caller, Role};
 pub use credential::Credential;
+pub use error_kind::ErrorKind;
 pub use finite::check_finite;
 pub use ids::{
     BranchId, BranchNumber, ClusterId, IdError, Instance, Key, ResourceName, SessionName, SessionRef, TenantName, Xid,
@@ -33,6 +35,8 @@ pub use saga::{RetryPolicy, StepContext, StepKind, StepOutput, StepResult};
 #[doc(hidden)]
 pub use server::{ServerMark, Survival};
 pub use shorten::shorten;
+#[doc(hidden)]
+pub use text::{NotUtf8, decode_text, read_pem, read_text};
 pub use transaction::{AuditRecord, EndedTransaction, OperatorNote, Resolution, State};
 pub use url_secrets::without_url_secrets;
 pub use vocabulary::{Conclusion, LogTime, Outcome, Reason, ReasonCode, Settlement, Vote};

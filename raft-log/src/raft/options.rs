@@ -20,7 +20,7 @@ pub struct StartOptions {
     pub trust_folder: bool,
     /// Use new ones for each start.
     #[doc(hidden)]
-    pub files: crate::internal::SectionFiles,
+    pub files: crate::SectionFiles,
 }
 
 /// The configuration of a replica. The defaults of [`Options::new`] fit three nodes in one data centre.

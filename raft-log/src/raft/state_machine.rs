@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::Position;
-use crate::internal::SectionFile;
+use crate::SectionFile;
 
 /// The replicated state machine.
 ///

@@ -32,7 +32,12 @@ func TestTLSTokensAndMembers(t *testing.T) {
 		write(folder, file, fmt.Sprintf("%s[resources]\nwallet = 'https://%s'\n", must(os.ReadFile(folder+file)), listener.Addr()))
 		kills = append(kills, startVerdict(t, folder, "serve", "--exit-with-parent", "--config", file))
 	}
-	write(folder, "windows.pem", "\ufeff"+strings.ReplaceAll(string(must(os.ReadFile(folder+"ca.pem"))), "\n", "\r\n"))
+	fromWindows := func(file string) string {
+		return "\ufeff" + strings.ReplaceAll(string(must(os.ReadFile(folder+file))), "\n", "\r\n")
+	}
+	write(folder, "windows.pem", fromWindows("boss.pem")+fromWindows("ca.pem"))
+	write(folder, "latin1.pem", "caf\xe9\n"+fromWindows("ca.pem"))
+	fails[error](t, second(verdict.LoadTLS(folder+"latin1.pem", "", "", "nodes.shop")), "latin1.pem is not UTF-8")
 	connect := func(cert, key, token string) *verdict.Client {
 		for name, value := range map[string]string{
 			"NODES": nodes[0], "CA": folder + "windows.pem", "SERVER_NAME": "nodes.shop", "CERT": cert, "KEY": key, "TOKEN": token,
@@ -87,7 +92,7 @@ func TestNoGoroutineOutlivesClose(t *testing.T) {
 	check(client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
 		go func() { closed <- client.Close() }()
 		waitFor(t, func() bool {
-			return client.Run(ctx, func(context.Context, *verdict.Tx) error { return nil }) == verdict.ErrClosed
+			return client.Run(ctx, func(context.Context, *verdict.Tx) error { return nil }, verdict.Independent()) == verdict.ErrClosed
 		})
 		return second(must(b.resource("shop").Enlist(ctx, tx, nil)).Exec(move(1)))
 	}))

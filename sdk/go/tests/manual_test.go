@@ -64,6 +64,8 @@ func TestExamples(t *testing.T) {
 	for _, id := range []string{"1", "2", "3"} { paying.Go(func() { pay(id, 201) }) }
 	paying.Wait()
 	pay("1", 200)
+	bank := client.PgxPool(verdict.Pgx("bank", must(pgxpool.New(ctx, os.Getenv("BANK_URL")))))
+	check(transfer(ctx, client, bank, httptest.NewServer(deposits(client, must(orm.DB()))).URL))
 	for _, end := range []error{sql.ErrNoRows, nil} {
 		client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
 			must(must(shop.Enlist(ctx, tx, nil)).Exec("UPDATE account SET balance = balance + 25 WHERE id = 1"))
@@ -120,6 +122,6 @@ func TestTheManualInAModuleOutsideTheCheckout(t *testing.T) {
 	output := run(t, folder, "env", "VERDICT_NODES="+address, "BANK_URL="+s.bankBook.url, "SHOP_DSN="+support.DSN(s.shopBook.url),
 		"go", "test", "-vet=off")
 	equal(t, []int{strings.Count(output, "paid before"), strings.Count(output, "sent your ticket")}, []int{1, 1})
-	s.hasMoved(15)
+	s.hasMoved(18)
 	equal(t, s.shopBook.value("SELECT count(*) FROM verdict_outbox"), 2)
 }

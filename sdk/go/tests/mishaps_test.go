@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"fmt"
-	"io"
 	"net/http"
 	"net/http/httptest"
 	"sync"
@@ -142,9 +141,8 @@ func TestMishaps(t *testing.T) {
 		defer service.Close()
 		fails[*verdict.AbortedError](t, s.Client.Run(ctx, func(ctx context.Context, _ *verdict.Tx) error {
 			caller := http.Client{Transport: verdict.Transport(service.Client().Transport)}
-			response := must(caller.Do(must(http.NewRequestWithContext(ctx, "POST", service.URL, nil))))
-			io.ReadAll(response.Body)
-			return response.Body.Close()
+			fails[error](t, second(caller.Do(must(http.NewRequestWithContext(ctx, "POST", service.URL, nil)))), "unexpected EOF")
+			return nil
 		}), "unexpected EOF")
 	})
 	t.Run("a stream fails or is not read", func(t *testing.T) {

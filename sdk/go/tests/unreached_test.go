@@ -9,8 +9,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"verdict"
+	pb "verdict/v1"
 	"verdict/verdicttest"
 )
 
@@ -76,6 +79,39 @@ func TestWithoutANodeAnArrivedRequestStaysUnknown(t *testing.T) {
 	for range 2 {
 		fails[*verdict.UnknownError](t, second(saga.Start(ctx)), "is unknown: no answer")
 	}
+}
+
+func TestAMissingServiceEndsTheCallAtOnce(t *testing.T) {
+	t.Parallel()
+	statuses := make(chan codes.Code, 2)
+	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(stream); method != pb.Transactions_RunSaga_FullMethodName {
+			return status.Error(codes.Unimplemented, "")
+		}
+		select {
+		case code := <-statuses:
+			return status.Error(code, "")
+		default:
+			t.Error("the call was repeated")
+			return errWanted
+		}
+	}))
+	listener := listen()
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	client := connectTo(t, listener.Addr().String(), 10*time.Second)
+	start := func() error {
+		saga := client.NewSaga(verdict.SagaOptions{})
+		charge.Add(saga, 1)
+		return second(saga.Start(ctx))
+	}
+	statuses <- codes.Unimplemented
+	fails[*verdict.RefusedError](t, start(), "older than 0.1.5, or a proxy")
+
+	// After an attempt without a reply, the saga may be running.
+	statuses <- codes.Unavailable
+	statuses <- codes.Unimplemented
+	fails[*verdict.UnknownError](t, start(), "older than 0.1.5, or a proxy")
 }
 
 func TestWithoutANodeANewClientWaitsForItsRestart(t *testing.T) {

@@ -342,6 +342,97 @@ func (StepKind) EnumDescriptor() ([]byte, []int) {
 	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{5}
 }
 
+type ErrorKind int32
+
+const (
+	ErrorKind_ERROR_KIND_UNSPECIFIED          ErrorKind = 0
+	ErrorKind_ERROR_KIND_OTHER                ErrorKind = 1
+	ErrorKind_ERROR_KIND_STILL_RUNNING        ErrorKind = 2
+	ErrorKind_ERROR_KIND_PARKED               ErrorKind = 3
+	ErrorKind_ERROR_KIND_NOT_LOGGED           ErrorKind = 4
+	ErrorKind_ERROR_KIND_UNLISTED_REFUSAL     ErrorKind = 5
+	ErrorKind_ERROR_KIND_UNLISTED_UNDO        ErrorKind = 6
+	ErrorKind_ERROR_KIND_UNAUTHORIZED         ErrorKind = 7
+	ErrorKind_ERROR_KIND_RATE_LIMITED         ErrorKind = 8
+	ErrorKind_ERROR_KIND_NEEDS_ANSWER         ErrorKind = 9
+	ErrorKind_ERROR_KIND_NEVER_SENT           ErrorKind = 10
+	ErrorKind_ERROR_KIND_MAY_HAVE_HAPPENED    ErrorKind = 11
+	ErrorKind_ERROR_KIND_NO_UNDO              ErrorKind = 12
+	ErrorKind_ERROR_KIND_ONLY_READ            ErrorKind = 13
+	ErrorKind_ERROR_KIND_NO_CONNECTION_STRING ErrorKind = 14
+	ErrorKind_ERROR_KIND_UNREADABLE           ErrorKind = 15
+	ErrorKind_ERROR_KIND_UNCONFIRMED_IDENTITY ErrorKind = 16
+)
+
+// Enum value maps for ErrorKind.
+var (
+	ErrorKind_name = map[int32]string{
+		0:  "ERROR_KIND_UNSPECIFIED",
+		1:  "ERROR_KIND_OTHER",
+		2:  "ERROR_KIND_STILL_RUNNING",
+		3:  "ERROR_KIND_PARKED",
+		4:  "ERROR_KIND_NOT_LOGGED",
+		5:  "ERROR_KIND_UNLISTED_REFUSAL",
+		6:  "ERROR_KIND_UNLISTED_UNDO",
+		7:  "ERROR_KIND_UNAUTHORIZED",
+		8:  "ERROR_KIND_RATE_LIMITED",
+		9:  "ERROR_KIND_NEEDS_ANSWER",
+		10: "ERROR_KIND_NEVER_SENT",
+		11: "ERROR_KIND_MAY_HAVE_HAPPENED",
+		12: "ERROR_KIND_NO_UNDO",
+		13: "ERROR_KIND_ONLY_READ",
+		14: "ERROR_KIND_NO_CONNECTION_STRING",
+		15: "ERROR_KIND_UNREADABLE",
+		16: "ERROR_KIND_UNCONFIRMED_IDENTITY",
+	}
+	ErrorKind_value = map[string]int32{
+		"ERROR_KIND_UNSPECIFIED":          0,
+		"ERROR_KIND_OTHER":                1,
+		"ERROR_KIND_STILL_RUNNING":        2,
+		"ERROR_KIND_PARKED":               3,
+		"ERROR_KIND_NOT_LOGGED":           4,
+		"ERROR_KIND_UNLISTED_REFUSAL":     5,
+		"ERROR_KIND_UNLISTED_UNDO":        6,
+		"ERROR_KIND_UNAUTHORIZED":         7,
+		"ERROR_KIND_RATE_LIMITED":         8,
+		"ERROR_KIND_NEEDS_ANSWER":         9,
+		"ERROR_KIND_NEVER_SENT":           10,
+		"ERROR_KIND_MAY_HAVE_HAPPENED":    11,
+		"ERROR_KIND_NO_UNDO":              12,
+		"ERROR_KIND_ONLY_READ":            13,
+		"ERROR_KIND_NO_CONNECTION_STRING": 14,
+		"ERROR_KIND_UNREADABLE":           15,
+		"ERROR_KIND_UNCONFIRMED_IDENTITY": 16,
+	}
+)
+
+func (x ErrorKind) Enum() *ErrorKind {
+	p := new(ErrorKind)
+	*p = x
+	return p
+}
+
+func (x ErrorKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ErrorKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_verdict_v1_verdict_proto_enumTypes[6].Descriptor()
+}
+
+func (ErrorKind) Type() protoreflect.EnumType {
+	return &file_verdict_v1_verdict_proto_enumTypes[6]
+}
+
+func (x ErrorKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ErrorKind.Descriptor instead.
+func (ErrorKind) EnumDescriptor() ([]byte, []int) {
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{6}
+}
+
 type Transition_Step int32
 
 const (
@@ -393,11 +484,11 @@ func (x Transition_Step) String() string {
 }
 
 func (Transition_Step) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[6].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[7].Descriptor()
 }
 
 func (Transition_Step) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[6]
+	return &file_verdict_v1_verdict_proto_enumTypes[7]
 }
 
 func (x Transition_Step) Number() protoreflect.EnumNumber {
@@ -445,11 +536,11 @@ func (x BranchInstruction_Instruction) String() string {
 }
 
 func (BranchInstruction_Instruction) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[7].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[8].Descriptor()
 }
 
 func (BranchInstruction_Instruction) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[7]
+	return &file_verdict_v1_verdict_proto_enumTypes[8]
 }
 
 func (x BranchInstruction_Instruction) Number() protoreflect.EnumNumber {
@@ -494,11 +585,11 @@ func (x OnePhaseResponse_Conclusion) String() string {
 }
 
 func (OnePhaseResponse_Conclusion) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[8].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[9].Descriptor()
 }
 
 func (OnePhaseResponse_Conclusion) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[8]
+	return &file_verdict_v1_verdict_proto_enumTypes[9]
 }
 
 func (x OnePhaseResponse_Conclusion) Number() protoreflect.EnumNumber {
@@ -588,11 +679,11 @@ func (x ErrorDetail_Code) String() string {
 }
 
 func (ErrorDetail_Code) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[9].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[10].Descriptor()
 }
 
 func (ErrorDetail_Code) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[9]
+	return &file_verdict_v1_verdict_proto_enumTypes[10]
 }
 
 func (x ErrorDetail_Code) Number() protoreflect.EnumNumber {
@@ -643,11 +734,11 @@ func (x RestoreStatus_Stage) String() string {
 }
 
 func (RestoreStatus_Stage) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[10].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[11].Descriptor()
 }
 
 func (RestoreStatus_Stage) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[10]
+	return &file_verdict_v1_verdict_proto_enumTypes[11]
 }
 
 func (x RestoreStatus_Stage) Number() protoreflect.EnumNumber {
@@ -695,11 +786,11 @@ func (x FrozenBranch_Evidence) String() string {
 }
 
 func (FrozenBranch_Evidence) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[11].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[12].Descriptor()
 }
 
 func (FrozenBranch_Evidence) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[11]
+	return &file_verdict_v1_verdict_proto_enumTypes[12]
 }
 
 func (x FrozenBranch_Evidence) Number() protoreflect.EnumNumber {
@@ -753,11 +844,11 @@ func (x MultiplexedCall_Method) String() string {
 }
 
 func (MultiplexedCall_Method) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[12].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[13].Descriptor()
 }
 
 func (MultiplexedCall_Method) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[12]
+	return &file_verdict_v1_verdict_proto_enumTypes[13]
 }
 
 func (x MultiplexedCall_Method) Number() protoreflect.EnumNumber {
@@ -766,7 +857,7 @@ func (x MultiplexedCall_Method) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use MultiplexedCall_Method.Descriptor instead.
 func (MultiplexedCall_Method) EnumDescriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{105, 0}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{106, 0}
 }
 
 type ListedSaga_Stage int32
@@ -814,11 +905,11 @@ func (x ListedSaga_Stage) String() string {
 }
 
 func (ListedSaga_Stage) Descriptor() protoreflect.EnumDescriptor {
-	return file_verdict_v1_verdict_proto_enumTypes[13].Descriptor()
+	return file_verdict_v1_verdict_proto_enumTypes[14].Descriptor()
 }
 
 func (ListedSaga_Stage) Type() protoreflect.EnumType {
-	return &file_verdict_v1_verdict_proto_enumTypes[13]
+	return &file_verdict_v1_verdict_proto_enumTypes[14]
 }
 
 func (x ListedSaga_Stage) Number() protoreflect.EnumNumber {
@@ -827,7 +918,7 @@ func (x ListedSaga_Stage) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ListedSaga_Stage.Descriptor instead.
 func (ListedSaga_Stage) EnumDescriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{116, 0}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{117, 0}
 }
 
 type Reason struct {
@@ -959,6 +1050,7 @@ type Branch struct {
 	Reason        *Reason                `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	Credential    []byte                 `protobuf:"bytes,6,opt,name=credential,proto3" json:"credential,omitempty"`
 	MayBePrepared bool                   `protobuf:"varint,7,opt,name=may_be_prepared,json=mayBePrepared,proto3" json:"may_be_prepared,omitempty"`
+	Forgotten     bool                   `protobuf:"varint,8,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1038,6 +1130,13 @@ func (x *Branch) GetCredential() []byte {
 func (x *Branch) GetMayBePrepared() bool {
 	if x != nil {
 		return x.MayBePrepared
+	}
+	return false
+}
+
+func (x *Branch) GetForgotten() bool {
+	if x != nil {
+		return x.Forgotten
 	}
 	return false
 }
@@ -2011,6 +2110,7 @@ type BranchStatus struct {
 	Kind           StepKind               `protobuf:"varint,9,opt,name=kind,proto3,enum=verdict.v1.StepKind" json:"kind,omitempty"`
 	Called         bool                   `protobuf:"varint,10,opt,name=called,proto3" json:"called,omitempty"`
 	ByHand         bool                   `protobuf:"varint,11,opt,name=by_hand,json=byHand,proto3" json:"by_hand,omitempty"`
+	ErrorKind      ErrorKind              `protobuf:"varint,12,opt,name=error_kind,json=errorKind,proto3,enum=verdict.v1.ErrorKind" json:"error_kind,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2122,6 +2222,13 @@ func (x *BranchStatus) GetByHand() bool {
 	return false
 }
 
+func (x *BranchStatus) GetErrorKind() ErrorKind {
+	if x != nil {
+		return x.ErrorKind
+	}
+	return ErrorKind_ERROR_KIND_UNSPECIFIED
+}
+
 type TransactionStatus struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Xid            []byte                 `protobuf:"bytes,1,opt,name=xid,proto3" json:"xid,omitempty"`
@@ -2136,6 +2243,8 @@ type TransactionStatus struct {
 	Results        []*StepResult          `protobuf:"bytes,10,rep,name=results,proto3" json:"results,omitempty"`
 	Saga           bool                   `protobuf:"varint,11,opt,name=saga,proto3" json:"saga,omitempty"`
 	ResultsDropped bool                   `protobuf:"varint,12,opt,name=results_dropped,json=resultsDropped,proto3" json:"results_dropped,omitempty"`
+	Frozen         bool                   `protobuf:"varint,13,opt,name=frozen,proto3" json:"frozen,omitempty"`
+	LockWait       string                 `protobuf:"bytes,14,opt,name=lock_wait,json=lockWait,proto3" json:"lock_wait,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2252,6 +2361,20 @@ func (x *TransactionStatus) GetResultsDropped() bool {
 		return x.ResultsDropped
 	}
 	return false
+}
+
+func (x *TransactionStatus) GetFrozen() bool {
+	if x != nil {
+		return x.Frozen
+	}
+	return false
+}
+
+func (x *TransactionStatus) GetLockWait() string {
+	if x != nil {
+		return x.LockWait
+	}
+	return ""
 }
 
 type WatchRequest struct {
@@ -5675,12 +5798,13 @@ func (x *ListAuditResponse) GetMore() bool {
 }
 
 type AuditRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	Note          *OperatorNote          `protobuf:"bytes,2,opt,name=note,proto3" json:"note,omitempty"`
-	Action        string                 `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Index           uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Note            *OperatorNote          `protobuf:"bytes,2,opt,name=note,proto3" json:"note,omitempty"`
+	Action          string                 `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`
+	ChangesSettings *bool                  `protobuf:"varint,4,opt,name=changes_settings,json=changesSettings,proto3,oneof" json:"changes_settings,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AuditRecord) Reset() {
@@ -5732,6 +5856,13 @@ func (x *AuditRecord) GetAction() string {
 		return x.Action
 	}
 	return ""
+}
+
+func (x *AuditRecord) GetChangesSettings() bool {
+	if x != nil && x.ChangesSettings != nil {
+		return *x.ChangesSettings
+	}
+	return false
 }
 
 type ListResourcesRequest struct {
@@ -5815,17 +5946,19 @@ func (x *ListResourcesResponse) GetResources() []*ResourceStatus {
 }
 
 type ResourceStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Resource      string                 `protobuf:"bytes,1,opt,name=resource,proto3" json:"resource,omitempty"`
-	Reached       bool                   `protobuf:"varint,2,opt,name=reached,proto3" json:"reached,omitempty"`
-	Error         string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	PreparedCount uint64                 `protobuf:"varint,4,opt,name=prepared_count,json=preparedCount,proto3" json:"prepared_count,omitempty"`
-	Prepared      []*PreparedBranch      `protobuf:"bytes,5,rep,name=prepared,proto3" json:"prepared,omitempty"`
-	Unsettled     uint64                 `protobuf:"varint,6,opt,name=unsettled,proto3" json:"unsettled,omitempty"`
-	OldestMs      uint64                 `protobuf:"varint,7,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	NextAttemptMs uint64                 `protobuf:"varint,8,opt,name=next_attempt_ms,json=nextAttemptMs,proto3" json:"next_attempt_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	Resource            string                 `protobuf:"bytes,1,opt,name=resource,proto3" json:"resource,omitempty"`
+	Reached             bool                   `protobuf:"varint,2,opt,name=reached,proto3" json:"reached,omitempty"`
+	Error               string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	PreparedCount       uint64                 `protobuf:"varint,4,opt,name=prepared_count,json=preparedCount,proto3" json:"prepared_count,omitempty"`
+	Prepared            []*PreparedBranch      `protobuf:"bytes,5,rep,name=prepared,proto3" json:"prepared,omitempty"`
+	Unsettled           uint64                 `protobuf:"varint,6,opt,name=unsettled,proto3" json:"unsettled,omitempty"`
+	OldestMs            uint64                 `protobuf:"varint,7,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
+	NextAttemptMs       uint64                 `protobuf:"varint,8,opt,name=next_attempt_ms,json=nextAttemptMs,proto3" json:"next_attempt_ms,omitempty"`
+	ErrorKind           ErrorKind              `protobuf:"varint,9,opt,name=error_kind,json=errorKind,proto3,enum=verdict.v1.ErrorKind" json:"error_kind,omitempty"`
+	UnconfirmedIdentity string                 `protobuf:"bytes,10,opt,name=unconfirmed_identity,json=unconfirmedIdentity,proto3" json:"unconfirmed_identity,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ResourceStatus) Reset() {
@@ -5912,6 +6045,20 @@ func (x *ResourceStatus) GetNextAttemptMs() uint64 {
 		return x.NextAttemptMs
 	}
 	return 0
+}
+
+func (x *ResourceStatus) GetErrorKind() ErrorKind {
+	if x != nil {
+		return x.ErrorKind
+	}
+	return ErrorKind_ERROR_KIND_UNSPECIFIED
+}
+
+func (x *ResourceStatus) GetUnconfirmedIdentity() string {
+	if x != nil {
+		return x.UnconfirmedIdentity
+	}
+	return ""
 }
 
 type PreparedBranch struct {
@@ -6092,6 +6239,7 @@ type ErrorDetail struct {
 	Leader        uint64                 `protobuf:"varint,2,opt,name=leader,proto3" json:"leader,omitempty"`
 	LeaderAddress string                 `protobuf:"bytes,3,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
 	RetryAfterMs  uint64                 `protobuf:"varint,4,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	Frozen        bool                   `protobuf:"varint,5,opt,name=frozen,proto3" json:"frozen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6152,6 +6300,13 @@ func (x *ErrorDetail) GetRetryAfterMs() uint64 {
 		return x.RetryAfterMs
 	}
 	return 0
+}
+
+func (x *ErrorDetail) GetFrozen() bool {
+	if x != nil {
+		return x.Frozen
+	}
+	return false
 }
 
 type BackupRequest struct {
@@ -6277,6 +6432,7 @@ type RestoreStatus struct {
 	WindowLeftMs  uint64                 `protobuf:"varint,3,opt,name=window_left_ms,json=windowLeftMs,proto3" json:"window_left_ms,omitempty"`
 	Frozen        uint64                 `protobuf:"varint,4,opt,name=frozen,proto3" json:"frozen,omitempty"`
 	Unread        []*ResourceError       `protobuf:"bytes,5,rep,name=unread,proto3" json:"unread,omitempty"`
+	BackupEndMs   uint64                 `protobuf:"varint,6,opt,name=backup_end_ms,json=backupEndMs,proto3" json:"backup_end_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6344,6 +6500,13 @@ func (x *RestoreStatus) GetUnread() []*ResourceError {
 		return x.Unread
 	}
 	return nil
+}
+
+func (x *RestoreStatus) GetBackupEndMs() uint64 {
+	if x != nil {
+		return x.BackupEndMs
+	}
+	return 0
 }
 
 type ResourceError struct {
@@ -6869,6 +7032,10 @@ type NodeVersion struct {
 	Insecure          bool                   `protobuf:"varint,7,opt,name=insecure,proto3" json:"insecure,omitempty"`
 	CertificateEndsMs uint64                 `protobuf:"varint,8,opt,name=certificate_ends_ms,json=certificateEndsMs,proto3" json:"certificate_ends_ms,omitempty"`
 	WallMs            uint64                 `protobuf:"varint,9,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
+	Panic             string                 `protobuf:"bytes,10,opt,name=panic,proto3" json:"panic,omitempty"`
+	DamagedSections   uint64                 `protobuf:"varint,11,opt,name=damaged_sections,json=damagedSections,proto3" json:"damaged_sections,omitempty"`
+	LivePeers         []uint64               `protobuf:"varint,12,rep,packed,name=live_peers,json=livePeers,proto3" json:"live_peers,omitempty"`
+	TimeLeft          []*TimeLeft            `protobuf:"bytes,13,rep,name=time_left,json=timeLeft,proto3" json:"time_left,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -6966,6 +7133,86 @@ func (x *NodeVersion) GetWallMs() uint64 {
 	return 0
 }
 
+func (x *NodeVersion) GetPanic() string {
+	if x != nil {
+		return x.Panic
+	}
+	return ""
+}
+
+func (x *NodeVersion) GetDamagedSections() uint64 {
+	if x != nil {
+		return x.DamagedSections
+	}
+	return 0
+}
+
+func (x *NodeVersion) GetLivePeers() []uint64 {
+	if x != nil {
+		return x.LivePeers
+	}
+	return nil
+}
+
+func (x *NodeVersion) GetTimeLeft() []*TimeLeft {
+	if x != nil {
+		return x.TimeLeft
+	}
+	return nil
+}
+
+type TimeLeft struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Seconds       uint64                 `protobuf:"varint,2,opt,name=seconds,proto3" json:"seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TimeLeft) Reset() {
+	*x = TimeLeft{}
+	mi := &file_verdict_v1_verdict_proto_msgTypes[92]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TimeLeft) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TimeLeft) ProtoMessage() {}
+
+func (x *TimeLeft) ProtoReflect() protoreflect.Message {
+	mi := &file_verdict_v1_verdict_proto_msgTypes[92]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TimeLeft.ProtoReflect.Descriptor instead.
+func (*TimeLeft) Descriptor() ([]byte, []int) {
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{92}
+}
+
+func (x *TimeLeft) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TimeLeft) GetSeconds() uint64 {
+	if x != nil {
+		return x.Seconds
+	}
+	return 0
+}
+
 type LedgerDigest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
@@ -6976,7 +7223,7 @@ type LedgerDigest struct {
 
 func (x *LedgerDigest) Reset() {
 	*x = LedgerDigest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[92]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6988,7 +7235,7 @@ func (x *LedgerDigest) String() string {
 func (*LedgerDigest) ProtoMessage() {}
 
 func (x *LedgerDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[92]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7001,7 +7248,7 @@ func (x *LedgerDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LedgerDigest.ProtoReflect.Descriptor instead.
 func (*LedgerDigest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{92}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *LedgerDigest) GetIndex() uint64 {
@@ -7028,7 +7275,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[93]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7040,7 +7287,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[93]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7053,7 +7300,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{93}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *NodeAddress) GetNode() uint64 {
@@ -7082,7 +7329,7 @@ type ChangeMembersRequest struct {
 
 func (x *ChangeMembersRequest) Reset() {
 	*x = ChangeMembersRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[94]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7094,7 +7341,7 @@ func (x *ChangeMembersRequest) String() string {
 func (*ChangeMembersRequest) ProtoMessage() {}
 
 func (x *ChangeMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[94]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7107,7 +7354,7 @@ func (x *ChangeMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeMembersRequest.ProtoReflect.Descriptor instead.
 func (*ChangeMembersRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{94}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *ChangeMembersRequest) GetAdd() []*NodeAddress {
@@ -7149,7 +7396,7 @@ type ChangeMembersResponse struct {
 
 func (x *ChangeMembersResponse) Reset() {
 	*x = ChangeMembersResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[95]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7161,7 +7408,7 @@ func (x *ChangeMembersResponse) String() string {
 func (*ChangeMembersResponse) ProtoMessage() {}
 
 func (x *ChangeMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[95]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7174,7 +7421,7 @@ func (x *ChangeMembersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeMembersResponse.ProtoReflect.Descriptor instead.
 func (*ChangeMembersResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{95}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *ChangeMembersResponse) GetDone() bool {
@@ -7209,7 +7456,7 @@ type ReportDoubtRequest struct {
 
 func (x *ReportDoubtRequest) Reset() {
 	*x = ReportDoubtRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[96]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7221,7 +7468,7 @@ func (x *ReportDoubtRequest) String() string {
 func (*ReportDoubtRequest) ProtoMessage() {}
 
 func (x *ReportDoubtRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[96]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7234,7 +7481,7 @@ func (x *ReportDoubtRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDoubtRequest.ProtoReflect.Descriptor instead.
 func (*ReportDoubtRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{96}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *ReportDoubtRequest) GetBranch() *BranchId {
@@ -7267,7 +7514,7 @@ type ReportDoubtResponse struct {
 
 func (x *ReportDoubtResponse) Reset() {
 	*x = ReportDoubtResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[97]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7279,7 +7526,7 @@ func (x *ReportDoubtResponse) String() string {
 func (*ReportDoubtResponse) ProtoMessage() {}
 
 func (x *ReportDoubtResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[97]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7292,7 +7539,7 @@ func (x *ReportDoubtResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDoubtResponse.ProtoReflect.Descriptor instead.
 func (*ReportDoubtResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{97}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *ReportDoubtResponse) GetNotPresumed() bool {
@@ -7311,7 +7558,7 @@ type HoldRequest struct {
 
 func (x *HoldRequest) Reset() {
 	*x = HoldRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[98]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7323,7 +7570,7 @@ func (x *HoldRequest) String() string {
 func (*HoldRequest) ProtoMessage() {}
 
 func (x *HoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[98]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7336,7 +7583,7 @@ func (x *HoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldRequest.ProtoReflect.Descriptor instead.
 func (*HoldRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{98}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *HoldRequest) GetXids() [][]byte {
@@ -7355,7 +7602,7 @@ type HoldResponse struct {
 
 func (x *HoldResponse) Reset() {
 	*x = HoldResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[99]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7367,7 +7614,7 @@ func (x *HoldResponse) String() string {
 func (*HoldResponse) ProtoMessage() {}
 
 func (x *HoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[99]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7380,7 +7627,7 @@ func (x *HoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
 func (*HoldResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{99}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *HoldResponse) GetPauseMs() uint32 {
@@ -7396,13 +7643,14 @@ type CheckDatabaseRequest struct {
 	Database         string                 `protobuf:"bytes,2,opt,name=database,proto3" json:"database,omitempty"`
 	Server           string                 `protobuf:"bytes,3,opt,name=server,proto3" json:"server,omitempty"`
 	AllowParticipant bool                   `protobuf:"varint,4,opt,name=allow_participant,json=allowParticipant,proto3" json:"allow_participant,omitempty"`
+	Login            string                 `protobuf:"bytes,5,opt,name=login,proto3" json:"login,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CheckDatabaseRequest) Reset() {
 	*x = CheckDatabaseRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[100]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7414,7 +7662,7 @@ func (x *CheckDatabaseRequest) String() string {
 func (*CheckDatabaseRequest) ProtoMessage() {}
 
 func (x *CheckDatabaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[100]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7427,7 +7675,7 @@ func (x *CheckDatabaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDatabaseRequest.ProtoReflect.Descriptor instead.
 func (*CheckDatabaseRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{100}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *CheckDatabaseRequest) GetResource() string {
@@ -7458,6 +7706,13 @@ func (x *CheckDatabaseRequest) GetAllowParticipant() bool {
 	return false
 }
 
+func (x *CheckDatabaseRequest) GetLogin() string {
+	if x != nil {
+		return x.Login
+	}
+	return ""
+}
+
 type CheckDatabaseResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Mismatch      string                 `protobuf:"bytes,1,opt,name=mismatch,proto3" json:"mismatch,omitempty"`
@@ -7468,7 +7723,7 @@ type CheckDatabaseResponse struct {
 
 func (x *CheckDatabaseResponse) Reset() {
 	*x = CheckDatabaseResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[101]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7480,7 +7735,7 @@ func (x *CheckDatabaseResponse) String() string {
 func (*CheckDatabaseResponse) ProtoMessage() {}
 
 func (x *CheckDatabaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[101]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7493,7 +7748,7 @@ func (x *CheckDatabaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDatabaseResponse.ProtoReflect.Descriptor instead.
 func (*CheckDatabaseResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{101}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *CheckDatabaseResponse) GetMismatch() string {
@@ -7520,7 +7775,7 @@ type UpgradeRequest struct {
 
 func (x *UpgradeRequest) Reset() {
 	*x = UpgradeRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[102]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7532,7 +7787,7 @@ func (x *UpgradeRequest) String() string {
 func (*UpgradeRequest) ProtoMessage() {}
 
 func (x *UpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[102]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7545,7 +7800,7 @@ func (x *UpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpgradeRequest.ProtoReflect.Descriptor instead.
 func (*UpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{102}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *UpgradeRequest) GetWithout() []uint64 {
@@ -7572,7 +7827,7 @@ type UpgradeResponse struct {
 
 func (x *UpgradeResponse) Reset() {
 	*x = UpgradeResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[103]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7584,7 +7839,7 @@ func (x *UpgradeResponse) String() string {
 func (*UpgradeResponse) ProtoMessage() {}
 
 func (x *UpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[103]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7597,7 +7852,7 @@ func (x *UpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpgradeResponse.ProtoReflect.Descriptor instead.
 func (*UpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{103}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *UpgradeResponse) GetPreviousVersion() uint32 {
@@ -7624,7 +7879,7 @@ type CallFrame struct {
 
 func (x *CallFrame) Reset() {
 	*x = CallFrame{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[104]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7636,7 +7891,7 @@ func (x *CallFrame) String() string {
 func (*CallFrame) ProtoMessage() {}
 
 func (x *CallFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[104]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7649,7 +7904,7 @@ func (x *CallFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallFrame.ProtoReflect.Descriptor instead.
 func (*CallFrame) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{104}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *CallFrame) GetCalls() []*MultiplexedCall {
@@ -7677,7 +7932,7 @@ type MultiplexedCall struct {
 
 func (x *MultiplexedCall) Reset() {
 	*x = MultiplexedCall{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[105]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7689,7 +7944,7 @@ func (x *MultiplexedCall) String() string {
 func (*MultiplexedCall) ProtoMessage() {}
 
 func (x *MultiplexedCall) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[105]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7702,7 +7957,7 @@ func (x *MultiplexedCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MultiplexedCall.ProtoReflect.Descriptor instead.
 func (*MultiplexedCall) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{105}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *MultiplexedCall) GetId() uint64 {
@@ -7737,7 +7992,7 @@ type ReplyFrame struct {
 
 func (x *ReplyFrame) Reset() {
 	*x = ReplyFrame{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[106]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7749,7 +8004,7 @@ func (x *ReplyFrame) String() string {
 func (*ReplyFrame) ProtoMessage() {}
 
 func (x *ReplyFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[106]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7762,7 +8017,7 @@ func (x *ReplyFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplyFrame.ProtoReflect.Descriptor instead.
 func (*ReplyFrame) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{106}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *ReplyFrame) GetReplies() []*MultiplexedReply {
@@ -7798,7 +8053,7 @@ type MultiplexedReply struct {
 
 func (x *MultiplexedReply) Reset() {
 	*x = MultiplexedReply{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[107]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7810,7 +8065,7 @@ func (x *MultiplexedReply) String() string {
 func (*MultiplexedReply) ProtoMessage() {}
 
 func (x *MultiplexedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[107]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7823,7 +8078,7 @@ func (x *MultiplexedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MultiplexedReply.ProtoReflect.Descriptor instead.
 func (*MultiplexedReply) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{107}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *MultiplexedReply) GetId() uint64 {
@@ -7864,7 +8119,7 @@ type SagaRequest struct {
 
 func (x *SagaRequest) Reset() {
 	*x = SagaRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[108]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7876,7 +8131,7 @@ func (x *SagaRequest) String() string {
 func (*SagaRequest) ProtoMessage() {}
 
 func (x *SagaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[108]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7889,7 +8144,7 @@ func (x *SagaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SagaRequest.ProtoReflect.Descriptor instead.
 func (*SagaRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{108}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *SagaRequest) GetSaga() *RunSagaRequest {
@@ -7917,7 +8172,7 @@ type FindSagaRequest struct {
 
 func (x *FindSagaRequest) Reset() {
 	*x = FindSagaRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[109]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7929,7 +8184,7 @@ func (x *FindSagaRequest) String() string {
 func (*FindSagaRequest) ProtoMessage() {}
 
 func (x *FindSagaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[109]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7942,7 +8197,7 @@ func (x *FindSagaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindSagaRequest.ProtoReflect.Descriptor instead.
 func (*FindSagaRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{109}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *FindSagaRequest) GetXid() []byte {
@@ -7979,7 +8234,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[110]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7991,7 +8246,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[110]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8004,7 +8259,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{110}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *SignalRequest) GetXid() []byte {
@@ -8054,7 +8309,7 @@ type SagaStatus struct {
 
 func (x *SagaStatus) Reset() {
 	*x = SagaStatus{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[111]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8066,7 +8321,7 @@ func (x *SagaStatus) String() string {
 func (*SagaStatus) ProtoMessage() {}
 
 func (x *SagaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[111]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8079,7 +8334,7 @@ func (x *SagaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SagaStatus.ProtoReflect.Descriptor instead.
 func (*SagaStatus) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{111}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *SagaStatus) GetTransaction() *TransactionStatus {
@@ -8131,7 +8386,7 @@ type StepDetails struct {
 
 func (x *StepDetails) Reset() {
 	*x = StepDetails{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[112]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8143,7 +8398,7 @@ func (x *StepDetails) String() string {
 func (*StepDetails) ProtoMessage() {}
 
 func (x *StepDetails) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[112]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8156,7 +8411,7 @@ func (x *StepDetails) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepDetails.ProtoReflect.Descriptor instead.
 func (*StepDetails) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{112}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *StepDetails) GetNumber() uint32 {
@@ -8256,13 +8511,14 @@ type StepCall struct {
 	EndedMs       uint64                 `protobuf:"varint,2,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
 	Attempts      uint32                 `protobuf:"varint,3,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	LastError     string                 `protobuf:"bytes,4,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
+	ErrorKind     ErrorKind              `protobuf:"varint,5,opt,name=error_kind,json=errorKind,proto3,enum=verdict.v1.ErrorKind" json:"error_kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StepCall) Reset() {
 	*x = StepCall{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[113]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8274,7 +8530,7 @@ func (x *StepCall) String() string {
 func (*StepCall) ProtoMessage() {}
 
 func (x *StepCall) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[113]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8287,7 +8543,7 @@ func (x *StepCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepCall.ProtoReflect.Descriptor instead.
 func (*StepCall) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{113}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *StepCall) GetStartedMs() uint64 {
@@ -8318,6 +8574,13 @@ func (x *StepCall) GetLastError() string {
 	return ""
 }
 
+func (x *StepCall) GetErrorKind() ErrorKind {
+	if x != nil {
+		return x.ErrorKind
+	}
+	return ErrorKind_ERROR_KIND_UNSPECIFIED
+}
+
 type ListSagasRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Text          string                 `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
@@ -8331,7 +8594,7 @@ type ListSagasRequest struct {
 
 func (x *ListSagasRequest) Reset() {
 	*x = ListSagasRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[114]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8343,7 +8606,7 @@ func (x *ListSagasRequest) String() string {
 func (*ListSagasRequest) ProtoMessage() {}
 
 func (x *ListSagasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[114]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8356,7 +8619,7 @@ func (x *ListSagasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSagasRequest.ProtoReflect.Descriptor instead.
 func (*ListSagasRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{114}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *ListSagasRequest) GetText() string {
@@ -8404,7 +8667,7 @@ type ListSagasResponse struct {
 
 func (x *ListSagasResponse) Reset() {
 	*x = ListSagasResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[115]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8416,7 +8679,7 @@ func (x *ListSagasResponse) String() string {
 func (*ListSagasResponse) ProtoMessage() {}
 
 func (x *ListSagasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[115]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8429,7 +8692,7 @@ func (x *ListSagasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSagasResponse.ProtoReflect.Descriptor instead.
 func (*ListSagasResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{115}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *ListSagasResponse) GetSagas() []*ListedSaga {
@@ -8463,7 +8726,7 @@ type ListedSaga struct {
 
 func (x *ListedSaga) Reset() {
 	*x = ListedSaga{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[116]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8475,7 +8738,7 @@ func (x *ListedSaga) String() string {
 func (*ListedSaga) ProtoMessage() {}
 
 func (x *ListedSaga) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[116]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8488,7 +8751,7 @@ func (x *ListedSaga) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedSaga.ProtoReflect.Descriptor instead.
 func (*ListedSaga) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{116}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *ListedSaga) GetXid() []byte {
@@ -8565,7 +8828,7 @@ type WebSagaRequest struct {
 
 func (x *WebSagaRequest) Reset() {
 	*x = WebSagaRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[117]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8577,7 +8840,7 @@ func (x *WebSagaRequest) String() string {
 func (*WebSagaRequest) ProtoMessage() {}
 
 func (x *WebSagaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[117]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8590,7 +8853,7 @@ func (x *WebSagaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WebSagaRequest.ProtoReflect.Descriptor instead.
 func (*WebSagaRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{117}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *WebSagaRequest) GetSaga() *RunSagaRequest {
@@ -8624,7 +8887,7 @@ type StepReferences struct {
 
 func (x *StepReferences) Reset() {
 	*x = StepReferences{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[118]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8636,7 +8899,7 @@ func (x *StepReferences) String() string {
 func (*StepReferences) ProtoMessage() {}
 
 func (x *StepReferences) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[118]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8649,7 +8912,7 @@ func (x *StepReferences) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepReferences.ProtoReflect.Descriptor instead.
 func (*StepReferences) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{118}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *StepReferences) GetStep() uint32 {
@@ -8676,7 +8939,7 @@ type ListParkedRequest struct {
 
 func (x *ListParkedRequest) Reset() {
 	*x = ListParkedRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[119]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8688,7 +8951,7 @@ func (x *ListParkedRequest) String() string {
 func (*ListParkedRequest) ProtoMessage() {}
 
 func (x *ListParkedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[119]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8701,7 +8964,7 @@ func (x *ListParkedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParkedRequest.ProtoReflect.Descriptor instead.
 func (*ListParkedRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{119}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ListParkedRequest) GetResource() string {
@@ -8728,7 +8991,7 @@ type ListParkedResponse struct {
 
 func (x *ListParkedResponse) Reset() {
 	*x = ListParkedResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[120]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8740,7 +9003,7 @@ func (x *ListParkedResponse) String() string {
 func (*ListParkedResponse) ProtoMessage() {}
 
 func (x *ListParkedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[120]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8753,7 +9016,7 @@ func (x *ListParkedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParkedResponse.ProtoReflect.Descriptor instead.
 func (*ListParkedResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{120}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *ListParkedResponse) GetSteps() []*ParkedStep {
@@ -8785,7 +9048,7 @@ type ParkedStep struct {
 
 func (x *ParkedStep) Reset() {
 	*x = ParkedStep{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[121]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8797,7 +9060,7 @@ func (x *ParkedStep) String() string {
 func (*ParkedStep) ProtoMessage() {}
 
 func (x *ParkedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[121]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8810,7 +9073,7 @@ func (x *ParkedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkedStep.ProtoReflect.Descriptor instead.
 func (*ParkedStep) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{121}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *ParkedStep) GetStep() *BranchId {
@@ -8875,7 +9138,7 @@ type ResourceProblems struct {
 
 func (x *ResourceProblems) Reset() {
 	*x = ResourceProblems{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[122]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8887,7 +9150,7 @@ func (x *ResourceProblems) String() string {
 func (*ResourceProblems) ProtoMessage() {}
 
 func (x *ResourceProblems) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[122]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8900,7 +9163,7 @@ func (x *ResourceProblems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResourceProblems.ProtoReflect.Descriptor instead.
 func (*ResourceProblems) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{122}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *ResourceProblems) GetResource() string {
@@ -8947,7 +9210,7 @@ type ForceRetryRequest struct {
 
 func (x *ForceRetryRequest) Reset() {
 	*x = ForceRetryRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[123]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8959,7 +9222,7 @@ func (x *ForceRetryRequest) String() string {
 func (*ForceRetryRequest) ProtoMessage() {}
 
 func (x *ForceRetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[123]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8972,7 +9235,7 @@ func (x *ForceRetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForceRetryRequest.ProtoReflect.Descriptor instead.
 func (*ForceRetryRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{123}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *ForceRetryRequest) GetXid() []byte {
@@ -8991,7 +9254,7 @@ type ReadLogRequest struct {
 
 func (x *ReadLogRequest) Reset() {
 	*x = ReadLogRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[124]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9003,7 +9266,7 @@ func (x *ReadLogRequest) String() string {
 func (*ReadLogRequest) ProtoMessage() {}
 
 func (x *ReadLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[124]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9016,7 +9279,7 @@ func (x *ReadLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{124}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *ReadLogRequest) GetAfterIndex() uint64 {
@@ -9042,7 +9305,7 @@ type LogBatch struct {
 
 func (x *LogBatch) Reset() {
 	*x = LogBatch{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[125]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9054,7 +9317,7 @@ func (x *LogBatch) String() string {
 func (*LogBatch) ProtoMessage() {}
 
 func (x *LogBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[125]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9067,7 +9330,7 @@ func (x *LogBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogBatch.ProtoReflect.Descriptor instead.
 func (*LogBatch) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{125}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *LogBatch) GetCluster() []byte {
@@ -9135,7 +9398,7 @@ type ReadSnapshotRequest struct {
 
 func (x *ReadSnapshotRequest) Reset() {
 	*x = ReadSnapshotRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[126]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9147,7 +9410,7 @@ func (x *ReadSnapshotRequest) String() string {
 func (*ReadSnapshotRequest) ProtoMessage() {}
 
 func (x *ReadSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[126]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9160,7 +9423,7 @@ func (x *ReadSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*ReadSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{126}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *ReadSnapshotRequest) GetKnownTables() string {
@@ -9180,7 +9443,7 @@ type SnapshotChunk struct {
 
 func (x *SnapshotChunk) Reset() {
 	*x = SnapshotChunk{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[127]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9192,7 +9455,7 @@ func (x *SnapshotChunk) String() string {
 func (*SnapshotChunk) ProtoMessage() {}
 
 func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[127]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9205,7 +9468,7 @@ func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotChunk.ProtoReflect.Descriptor instead.
 func (*SnapshotChunk) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{127}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *SnapshotChunk) GetTable() string {
@@ -9235,7 +9498,7 @@ type ReviewRequest struct {
 
 func (x *ReviewRequest) Reset() {
 	*x = ReviewRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[128]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9247,7 +9510,7 @@ func (x *ReviewRequest) String() string {
 func (*ReviewRequest) ProtoMessage() {}
 
 func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[128]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9260,7 +9523,7 @@ func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewRequest.ProtoReflect.Descriptor instead.
 func (*ReviewRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{128}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *ReviewRequest) GetXids() [][]byte {
@@ -9308,7 +9571,7 @@ type ReviewResponse struct {
 
 func (x *ReviewResponse) Reset() {
 	*x = ReviewResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[129]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9320,7 +9583,7 @@ func (x *ReviewResponse) String() string {
 func (*ReviewResponse) ProtoMessage() {}
 
 func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[129]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9333,7 +9596,7 @@ func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewResponse.ProtoReflect.Descriptor instead.
 func (*ReviewResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{129}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *ReviewResponse) GetTransactions() []*ReviewedTransaction {
@@ -9356,13 +9619,14 @@ type ReviewedTransaction struct {
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Pattern       string                 `protobuf:"bytes,3,opt,name=pattern,proto3" json:"pattern,omitempty"`
 	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"`
+	HasNoTrace    bool                   `protobuf:"varint,5,opt,name=has_no_trace,json=hasNoTrace,proto3" json:"has_no_trace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReviewedTransaction) Reset() {
 	*x = ReviewedTransaction{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[130]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9374,7 +9638,7 @@ func (x *ReviewedTransaction) String() string {
 func (*ReviewedTransaction) ProtoMessage() {}
 
 func (x *ReviewedTransaction) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[130]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9387,7 +9651,7 @@ func (x *ReviewedTransaction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewedTransaction.ProtoReflect.Descriptor instead.
 func (*ReviewedTransaction) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{130}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *ReviewedTransaction) GetXid() []byte {
@@ -9418,6 +9682,13 @@ func (x *ReviewedTransaction) GetProblem() string {
 	return ""
 }
 
+func (x *ReviewedTransaction) GetHasNoTrace() bool {
+	if x != nil {
+		return x.HasNoTrace
+	}
+	return false
+}
+
 type ScanRecordsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -9426,7 +9697,7 @@ type ScanRecordsRequest struct {
 
 func (x *ScanRecordsRequest) Reset() {
 	*x = ScanRecordsRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[131]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9438,7 +9709,7 @@ func (x *ScanRecordsRequest) String() string {
 func (*ScanRecordsRequest) ProtoMessage() {}
 
 func (x *ScanRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[131]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9451,7 +9722,7 @@ func (x *ScanRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRecordsRequest.ProtoReflect.Descriptor instead.
 func (*ScanRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{131}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{132}
 }
 
 type ScanRecordsResponse struct {
@@ -9465,7 +9736,7 @@ type ScanRecordsResponse struct {
 
 func (x *ScanRecordsResponse) Reset() {
 	*x = ScanRecordsResponse{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[132]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9477,7 +9748,7 @@ func (x *ScanRecordsResponse) String() string {
 func (*ScanRecordsResponse) ProtoMessage() {}
 
 func (x *ScanRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[132]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9490,7 +9761,7 @@ func (x *ScanRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRecordsResponse.ProtoReflect.Descriptor instead.
 func (*ScanRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{132}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *ScanRecordsResponse) GetDone() bool {
@@ -9526,7 +9797,7 @@ type RecordGroup struct {
 
 func (x *RecordGroup) Reset() {
 	*x = RecordGroup{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[133]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9538,7 +9809,7 @@ func (x *RecordGroup) String() string {
 func (*RecordGroup) ProtoMessage() {}
 
 func (x *RecordGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[133]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9551,7 +9822,7 @@ func (x *RecordGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordGroup.ProtoReflect.Descriptor instead.
 func (*RecordGroup) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{133}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *RecordGroup) GetPattern() string {
@@ -9593,7 +9864,7 @@ type CloseRestoreRequest struct {
 
 func (x *CloseRestoreRequest) Reset() {
 	*x = CloseRestoreRequest{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[134]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9605,7 +9876,7 @@ func (x *CloseRestoreRequest) String() string {
 func (*CloseRestoreRequest) ProtoMessage() {}
 
 func (x *CloseRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[134]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9618,7 +9889,7 @@ func (x *CloseRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseRestoreRequest.ProtoReflect.Descriptor instead.
 func (*CloseRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{134}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *CloseRestoreRequest) GetComplete() []string {
@@ -9653,7 +9924,7 @@ type ListedSaga_Step struct {
 
 func (x *ListedSaga_Step) Reset() {
 	*x = ListedSaga_Step{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[135]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9665,7 +9936,7 @@ func (x *ListedSaga_Step) String() string {
 func (*ListedSaga_Step) ProtoMessage() {}
 
 func (x *ListedSaga_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[135]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9678,7 +9949,7 @@ func (x *ListedSaga_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedSaga_Step.ProtoReflect.Descriptor instead.
 func (*ListedSaga_Step) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{116, 0}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{117, 0}
 }
 
 func (x *ListedSaga_Step) GetNumber() uint32 {
@@ -9712,7 +9983,7 @@ type StepReferences_Reference struct {
 
 func (x *StepReferences_Reference) Reset() {
 	*x = StepReferences_Reference{}
-	mi := &file_verdict_v1_verdict_proto_msgTypes[136]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9724,7 +9995,7 @@ func (x *StepReferences_Reference) String() string {
 func (*StepReferences_Reference) ProtoMessage() {}
 
 func (x *StepReferences_Reference) ProtoReflect() protoreflect.Message {
-	mi := &file_verdict_v1_verdict_proto_msgTypes[136]
+	mi := &file_verdict_v1_verdict_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9737,7 +10008,7 @@ func (x *StepReferences_Reference) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepReferences_Reference.ProtoReflect.Descriptor instead.
 func (*StepReferences_Reference) Descriptor() ([]byte, []int) {
-	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{118, 0}
+	return file_verdict_v1_verdict_proto_rawDescGZIP(), []int{119, 0}
 }
 
 func (x *StepReferences_Reference) GetTo() string {
@@ -9768,7 +10039,7 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\tretryable\x18\x04 \x01(\bR\tretryable\"4\n" +
 	"\bBranchId\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\rR\x06number\"\xf0\x01\n" +
+	"\x06number\x18\x02 \x01(\rR\x06number\"\x8e\x02\n" +
 	"\x06Branch\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x18\n" +
@@ -9778,7 +10049,8 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\n" +
 	"credential\x18\x06 \x01(\fR\n" +
 	"credential\x12&\n" +
-	"\x0fmay_be_prepared\x18\a \x01(\bR\rmayBePrepared\"J\n" +
+	"\x0fmay_be_prepared\x18\a \x01(\bR\rmayBePrepared\x12\x1c\n" +
+	"\tforgotten\x18\b \x01(\bR\tforgotten\"J\n" +
 	"\x10BranchCredential\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1e\n" +
 	"\n" +
@@ -9856,7 +10128,7 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\theuristic\x18\b \x01(\bR\theuristic\"e\n" +
 	"\fListResponse\x12A\n" +
 	"\ftransactions\x18\x01 \x03(\v2\x1d.verdict.v1.TransactionStatusR\ftransactions\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\x97\x03\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\xcd\x03\n" +
 	"\fBranchStatus\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12$\n" +
@@ -9872,7 +10144,9 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\x04kind\x18\t \x01(\x0e2\x14.verdict.v1.StepKindR\x04kind\x12\x16\n" +
 	"\x06called\x18\n" +
 	" \x01(\bR\x06called\x12\x17\n" +
-	"\aby_hand\x18\v \x01(\bR\x06byHand\"\xf2\x03\n" +
+	"\aby_hand\x18\v \x01(\bR\x06byHand\x124\n" +
+	"\n" +
+	"error_kind\x18\f \x01(\x0e2\x15.verdict.v1.ErrorKindR\terrorKind\"\xa7\x04\n" +
 	"\x11TransactionStatus\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12'\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x11.verdict.v1.StateR\x05state\x12-\n" +
@@ -9886,7 +10160,9 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\aresults\x18\n" +
 	" \x03(\v2\x16.verdict.v1.StepResultR\aresults\x12\x12\n" +
 	"\x04saga\x18\v \x01(\bR\x04saga\x12'\n" +
-	"\x0fresults_dropped\x18\f \x01(\bR\x0eresultsDropped\"\x92\x01\n" +
+	"\x0fresults_dropped\x18\f \x01(\bR\x0eresultsDropped\x12\x16\n" +
+	"\x06frozen\x18\r \x01(\bR\x06frozen\x12\x1b\n" +
+	"\tlock_wait\x18\x0e \x01(\tR\blockWait\"\x92\x01\n" +
 	"\fWatchRequest\x12/\n" +
 	"\x06filter\x18\x01 \x01(\v2\x17.verdict.v1.WatchFilterR\x06filter\x12$\n" +
 	"\vafter_index\x18\x02 \x01(\x04H\x00R\n" +
@@ -10177,14 +10453,16 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\fbefore_index\x18\x02 \x01(\x04R\vbeforeIndex\"Z\n" +
 	"\x11ListAuditResponse\x121\n" +
 	"\arecords\x18\x01 \x03(\v2\x17.verdict.v1.AuditRecordR\arecords\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"i\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\xae\x01\n" +
 	"\vAuditRecord\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12,\n" +
 	"\x04note\x18\x02 \x01(\v2\x18.verdict.v1.OperatorNoteR\x04note\x12\x16\n" +
-	"\x06action\x18\x03 \x01(\tR\x06action\"\x16\n" +
+	"\x06action\x18\x03 \x01(\tR\x06action\x12.\n" +
+	"\x10changes_settings\x18\x04 \x01(\bH\x00R\x0fchangesSettings\x88\x01\x01B\x13\n" +
+	"\x11_changes_settings\"\x16\n" +
 	"\x14ListResourcesRequest\"Q\n" +
 	"\x15ListResourcesResponse\x128\n" +
-	"\tresources\x18\x01 \x03(\v2\x1a.verdict.v1.ResourceStatusR\tresources\"\x9e\x02\n" +
+	"\tresources\x18\x01 \x03(\v2\x1a.verdict.v1.ResourceStatusR\tresources\"\x87\x03\n" +
 	"\x0eResourceStatus\x12\x1a\n" +
 	"\bresource\x18\x01 \x01(\tR\bresource\x12\x18\n" +
 	"\areached\x18\x02 \x01(\bR\areached\x12\x14\n" +
@@ -10193,7 +10471,11 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\bprepared\x18\x05 \x03(\v2\x1a.verdict.v1.PreparedBranchR\bprepared\x12\x1c\n" +
 	"\tunsettled\x18\x06 \x01(\x04R\tunsettled\x12\x1b\n" +
 	"\toldest_ms\x18\a \x01(\x04R\boldestMs\x12&\n" +
-	"\x0fnext_attempt_ms\x18\b \x01(\x04R\rnextAttemptMs\"\xd5\x01\n" +
+	"\x0fnext_attempt_ms\x18\b \x01(\x04R\rnextAttemptMs\x124\n" +
+	"\n" +
+	"error_kind\x18\t \x01(\x0e2\x15.verdict.v1.ErrorKindR\terrorKind\x121\n" +
+	"\x14unconfirmed_identity\x18\n" +
+	" \x01(\tR\x13unconfirmedIdentity\"\xd5\x01\n" +
 	"\x0ePreparedBranch\x12,\n" +
 	"\x06branch\x18\x01 \x01(\v2\x14.verdict.v1.BranchIdR\x06branch\x12\x17\n" +
 	"\aheld_ms\x18\x02 \x01(\x04R\x06heldMs\x12'\n" +
@@ -10204,12 +10486,13 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\x02to\x18\x01 \x01(\x04R\x02to\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\"0\n" +
 	"\x16TransferLeaderResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\x04R\x06leader\"\xcd\x03\n" +
+	"\x06leader\x18\x01 \x01(\x04R\x06leader\"\xe5\x03\n" +
 	"\vErrorDetail\x120\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x1c.verdict.v1.ErrorDetail.CodeR\x04code\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\x04R\x06leader\x12%\n" +
 	"\x0eleader_address\x18\x03 \x01(\tR\rleaderAddress\x12$\n" +
-	"\x0eretry_after_ms\x18\x04 \x01(\x04R\fretryAfterMs\"\xa6\x02\n" +
+	"\x0eretry_after_ms\x18\x04 \x01(\x04R\fretryAfterMs\x12\x16\n" +
+	"\x06frozen\x18\x05 \x01(\bR\x06frozen\"\xa6\x02\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -10238,13 +10521,14 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\rBackupRequest\"!\n" +
 	"\vBackupChunk\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\"\x13\n" +
-	"\x11GetRestoreRequest\"\xac\x02\n" +
+	"\x11GetRestoreRequest\"\xd0\x02\n" +
 	"\rRestoreStatus\x125\n" +
 	"\x05stage\x18\x01 \x01(\x0e2\x1f.verdict.v1.RestoreStatus.StageR\x05stage\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12$\n" +
 	"\x0ewindow_left_ms\x18\x03 \x01(\x04R\fwindowLeftMs\x12\x16\n" +
 	"\x06frozen\x18\x04 \x01(\x04R\x06frozen\x121\n" +
-	"\x06unread\x18\x05 \x03(\v2\x19.verdict.v1.ResourceErrorR\x06unread\"Q\n" +
+	"\x06unread\x18\x05 \x03(\v2\x19.verdict.v1.ResourceErrorR\x06unread\x12\"\n" +
+	"\rbackup_end_ms\x18\x06 \x01(\x04R\vbackupEndMs\"Q\n" +
 	"\x05Stage\x12\x15\n" +
 	"\x11STAGE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
@@ -10293,7 +10577,7 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\x05force\x18\a \x01(\bR\x05force\x12\x1b\n" +
 	"\twrite_off\x18\b \x03(\tR\bwriteOff\x12,\n" +
 	"\x04note\x18\t \x01(\v2\x18.verdict.v1.OperatorNoteR\x04note\"\x13\n" +
-	"\x11GetVersionRequest\"\xc9\x02\n" +
+	"\x11GetVersionRequest\"\xdc\x03\n" +
 	"\vNodeVersion\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x18\n" +
 	"\aprogram\x18\x02 \x01(\tR\aprogram\x12'\n" +
@@ -10303,7 +10587,16 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\fdiffers_from\x18\x06 \x03(\x04R\vdiffersFrom\x12\x1a\n" +
 	"\binsecure\x18\a \x01(\bR\binsecure\x12.\n" +
 	"\x13certificate_ends_ms\x18\b \x01(\x04R\x11certificateEndsMs\x12\x17\n" +
-	"\awall_ms\x18\t \x01(\x04R\x06wallMs\"<\n" +
+	"\awall_ms\x18\t \x01(\x04R\x06wallMs\x12\x14\n" +
+	"\x05panic\x18\n" +
+	" \x01(\tR\x05panic\x12)\n" +
+	"\x10damaged_sections\x18\v \x01(\x04R\x0fdamagedSections\x12\x1d\n" +
+	"\n" +
+	"live_peers\x18\f \x03(\x04R\tlivePeers\x121\n" +
+	"\ttime_left\x18\r \x03(\v2\x14.verdict.v1.TimeLeftR\btimeLeft\"8\n" +
+	"\bTimeLeft\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aseconds\x18\x02 \x01(\x04R\aseconds\"<\n" +
 	"\fLedgerDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x16\n" +
 	"\x06sha256\x18\x02 \x01(\fR\x06sha256\";\n" +
@@ -10328,12 +10621,13 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\vHoldRequest\x12\x12\n" +
 	"\x04xids\x18\x01 \x03(\fR\x04xids\")\n" +
 	"\fHoldResponse\x12\x19\n" +
-	"\bpause_ms\x18\x01 \x01(\rR\apauseMs\"\x93\x01\n" +
+	"\bpause_ms\x18\x01 \x01(\rR\apauseMs\"\xa9\x01\n" +
 	"\x14CheckDatabaseRequest\x12\x1a\n" +
 	"\bresource\x18\x01 \x01(\tR\bresource\x12\x1a\n" +
 	"\bdatabase\x18\x02 \x01(\tR\bdatabase\x12\x16\n" +
 	"\x06server\x18\x03 \x01(\tR\x06server\x12+\n" +
-	"\x11allow_participant\x18\x04 \x01(\bR\x10allowParticipant\"Q\n" +
+	"\x11allow_participant\x18\x04 \x01(\bR\x10allowParticipant\x12\x14\n" +
+	"\x05login\x18\x05 \x01(\tR\x05login\"Q\n" +
 	"\x15CheckDatabaseResponse\x12\x1a\n" +
 	"\bmismatch\x18\x01 \x01(\tR\bmismatch\x12\x1c\n" +
 	"\tunchecked\x18\x02 \x01(\tR\tunchecked\"X\n" +
@@ -10406,14 +10700,16 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\n" +
 	"settlement\x18\f \x01(\x0e2\x16.verdict.v1.SettlementR\n" +
 	"settlement\x12\x17\n" +
-	"\aby_hand\x18\r \x01(\bR\x06byHand\"\x7f\n" +
+	"\aby_hand\x18\r \x01(\bR\x06byHand\"\xb5\x01\n" +
 	"\bStepCall\x12\x1d\n" +
 	"\n" +
 	"started_ms\x18\x01 \x01(\x04R\tstartedMs\x12\x19\n" +
 	"\bended_ms\x18\x02 \x01(\x04R\aendedMs\x12\x1a\n" +
 	"\battempts\x18\x03 \x01(\rR\battempts\x12\x1d\n" +
 	"\n" +
-	"last_error\x18\x04 \x01(\tR\tlastError\"\xad\x01\n" +
+	"last_error\x18\x04 \x01(\tR\tlastError\x124\n" +
+	"\n" +
+	"error_kind\x18\x05 \x01(\x0e2\x15.verdict.v1.ErrorKindR\terrorKind\"\xad\x01\n" +
 	"\x10ListSagasRequest\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x122\n" +
@@ -10521,12 +10817,14 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\x04note\x18\x05 \x01(\v2\x18.verdict.v1.OperatorNoteR\x04note\"i\n" +
 	"\x0eReviewResponse\x12C\n" +
 	"\ftransactions\x18\x01 \x03(\v2\x1f.verdict.v1.ReviewedTransactionR\ftransactions\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"m\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\x8f\x01\n" +
 	"\x13ReviewedTransaction\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
 	"\apattern\x18\x03 \x01(\tR\apattern\x12\x18\n" +
-	"\aproblem\x18\x04 \x01(\tR\aproblem\"\x14\n" +
+	"\aproblem\x18\x04 \x01(\tR\aproblem\x12 \n" +
+	"\fhas_no_trace\x18\x05 \x01(\bR\n" +
+	"hasNoTrace\"\x14\n" +
 	"\x12ScanRecordsRequest\"\x8d\x01\n" +
 	"\x13ScanRecordsResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
@@ -10576,7 +10874,26 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\bStepKind\x12\b\n" +
 	"\x04STEP\x10\x00\x12\r\n" +
 	"\tRETRIABLE\x10\x01\x12\t\n" +
-	"\x05PIVOT\x10\x04\"\x04\b\x02\x10\x02\"\x04\b\x03\x10\x032\x9c\x04\n" +
+	"\x05PIVOT\x10\x04\"\x04\b\x02\x10\x02\"\x04\b\x03\x10\x03*\xf7\x03\n" +
+	"\tErrorKind\x12\x1a\n" +
+	"\x16ERROR_KIND_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10ERROR_KIND_OTHER\x10\x01\x12\x1c\n" +
+	"\x18ERROR_KIND_STILL_RUNNING\x10\x02\x12\x15\n" +
+	"\x11ERROR_KIND_PARKED\x10\x03\x12\x19\n" +
+	"\x15ERROR_KIND_NOT_LOGGED\x10\x04\x12\x1f\n" +
+	"\x1bERROR_KIND_UNLISTED_REFUSAL\x10\x05\x12\x1c\n" +
+	"\x18ERROR_KIND_UNLISTED_UNDO\x10\x06\x12\x1b\n" +
+	"\x17ERROR_KIND_UNAUTHORIZED\x10\a\x12\x1b\n" +
+	"\x17ERROR_KIND_RATE_LIMITED\x10\b\x12\x1b\n" +
+	"\x17ERROR_KIND_NEEDS_ANSWER\x10\t\x12\x19\n" +
+	"\x15ERROR_KIND_NEVER_SENT\x10\n" +
+	"\x12 \n" +
+	"\x1cERROR_KIND_MAY_HAVE_HAPPENED\x10\v\x12\x16\n" +
+	"\x12ERROR_KIND_NO_UNDO\x10\f\x12\x18\n" +
+	"\x14ERROR_KIND_ONLY_READ\x10\r\x12#\n" +
+	"\x1fERROR_KIND_NO_CONNECTION_STRING\x10\x0e\x12\x19\n" +
+	"\x15ERROR_KIND_UNREADABLE\x10\x0f\x12#\n" +
+	"\x1fERROR_KIND_UNCONFIRMED_IDENTITY\x10\x102\x9c\x04\n" +
 	"\fTransactions\x12@\n" +
 	"\x05Begin\x12\x18.verdict.v1.BeginRequest\x1a\x1d.verdict.v1.TransactionStatus\x12B\n" +
 	"\x06Enlist\x12\x19.verdict.v1.EnlistRequest\x1a\x1d.verdict.v1.TransactionStatus\x12B\n" +
@@ -10667,8 +10984,8 @@ func file_verdict_v1_verdict_proto_rawDescGZIP() []byte {
 	return file_verdict_v1_verdict_proto_rawDescData
 }
 
-var file_verdict_v1_verdict_proto_enumTypes = make([]protoimpl.EnumInfo, 14)
-var file_verdict_v1_verdict_proto_msgTypes = make([]protoimpl.MessageInfo, 139)
+var file_verdict_v1_verdict_proto_enumTypes = make([]protoimpl.EnumInfo, 15)
+var file_verdict_v1_verdict_proto_msgTypes = make([]protoimpl.MessageInfo, 140)
 var file_verdict_v1_verdict_proto_goTypes = []any{
 	(Vote)(0),                          // 0: verdict.v1.Vote
 	(Outcome)(0),                       // 1: verdict.v1.Outcome
@@ -10676,412 +10993,418 @@ var file_verdict_v1_verdict_proto_goTypes = []any{
 	(Settlement)(0),                    // 3: verdict.v1.Settlement
 	(ReplyWhen)(0),                     // 4: verdict.v1.ReplyWhen
 	(StepKind)(0),                      // 5: verdict.v1.StepKind
-	(Transition_Step)(0),               // 6: verdict.v1.Transition.Step
-	(BranchInstruction_Instruction)(0), // 7: verdict.v1.BranchInstruction.Instruction
-	(OnePhaseResponse_Conclusion)(0),   // 8: verdict.v1.OnePhaseResponse.Conclusion
-	(ErrorDetail_Code)(0),              // 9: verdict.v1.ErrorDetail.Code
-	(RestoreStatus_Stage)(0),           // 10: verdict.v1.RestoreStatus.Stage
-	(FrozenBranch_Evidence)(0),         // 11: verdict.v1.FrozenBranch.Evidence
-	(MultiplexedCall_Method)(0),        // 12: verdict.v1.MultiplexedCall.Method
-	(ListedSaga_Stage)(0),              // 13: verdict.v1.ListedSaga.Stage
-	(*Reason)(nil),                     // 14: verdict.v1.Reason
-	(*BranchId)(nil),                   // 15: verdict.v1.BranchId
-	(*Branch)(nil),                     // 16: verdict.v1.Branch
-	(*BranchCredential)(nil),           // 17: verdict.v1.BranchCredential
-	(*BeginRequest)(nil),               // 18: verdict.v1.BeginRequest
-	(*EnlistRequest)(nil),              // 19: verdict.v1.EnlistRequest
-	(*CommitRequest)(nil),              // 20: verdict.v1.CommitRequest
-	(*RunSagaRequest)(nil),             // 21: verdict.v1.RunSagaRequest
-	(*SagaStep)(nil),                   // 22: verdict.v1.SagaStep
-	(*Retry)(nil),                      // 23: verdict.v1.Retry
-	(*StepResult)(nil),                 // 24: verdict.v1.StepResult
-	(*SessionRef)(nil),                 // 25: verdict.v1.SessionRef
-	(*OpenSessionRequest)(nil),         // 26: verdict.v1.OpenSessionRequest
-	(*OpenSessionResponse)(nil),        // 27: verdict.v1.OpenSessionResponse
-	(*RollbackRequest)(nil),            // 28: verdict.v1.RollbackRequest
-	(*GetRequest)(nil),                 // 29: verdict.v1.GetRequest
-	(*ListRequest)(nil),                // 30: verdict.v1.ListRequest
-	(*ListResponse)(nil),               // 31: verdict.v1.ListResponse
-	(*BranchStatus)(nil),               // 32: verdict.v1.BranchStatus
-	(*TransactionStatus)(nil),          // 33: verdict.v1.TransactionStatus
-	(*WatchRequest)(nil),               // 34: verdict.v1.WatchRequest
-	(*WatchFilter)(nil),                // 35: verdict.v1.WatchFilter
-	(*WatchEvent)(nil),                 // 36: verdict.v1.WatchEvent
-	(*Gap)(nil),                        // 37: verdict.v1.Gap
-	(*Mark)(nil),                       // 38: verdict.v1.Mark
-	(*Transition)(nil),                 // 39: verdict.v1.Transition
-	(*VoteRequest)(nil),                // 40: verdict.v1.VoteRequest
-	(*ReportSettledRequest)(nil),       // 41: verdict.v1.ReportSettledRequest
-	(*SettledBranch)(nil),              // 42: verdict.v1.SettledBranch
-	(*ReportSettledResponse)(nil),      // 43: verdict.v1.ReportSettledResponse
-	(*InquireRequest)(nil),             // 44: verdict.v1.InquireRequest
-	(*BranchInstruction)(nil),          // 45: verdict.v1.BranchInstruction
-	(*Stamp)(nil),                      // 46: verdict.v1.Stamp
-	(*PrepareRequest)(nil),             // 47: verdict.v1.PrepareRequest
-	(*StepContext)(nil),                // 48: verdict.v1.StepContext
-	(*PrepareResponse)(nil),            // 49: verdict.v1.PrepareResponse
-	(*SettleRequest)(nil),              // 50: verdict.v1.SettleRequest
-	(*SettleResponse)(nil),             // 51: verdict.v1.SettleResponse
-	(*OnePhaseRequest)(nil),            // 52: verdict.v1.OnePhaseRequest
-	(*OnePhaseResponse)(nil),           // 53: verdict.v1.OnePhaseResponse
-	(*RecoverRequest)(nil),             // 54: verdict.v1.RecoverRequest
-	(*RecoverResponse)(nil),            // 55: verdict.v1.RecoverResponse
-	(*Up)(nil),                         // 56: verdict.v1.Up
-	(*Hello)(nil),                      // 57: verdict.v1.Hello
-	(*Reply)(nil),                      // 58: verdict.v1.Reply
-	(*NotAnswered)(nil),                // 59: verdict.v1.NotAnswered
-	(*Down)(nil),                       // 60: verdict.v1.Down
-	(*Welcome)(nil),                    // 61: verdict.v1.Welcome
-	(*Ask)(nil),                        // 62: verdict.v1.Ask
-	(*ClusterStatusRequest)(nil),       // 63: verdict.v1.ClusterStatusRequest
-	(*ClusterStatusResponse)(nil),      // 64: verdict.v1.ClusterStatusResponse
-	(*NodeStatus)(nil),                 // 65: verdict.v1.NodeStatus
-	(*OperatorNote)(nil),               // 66: verdict.v1.OperatorNote
-	(*ResolveRequest)(nil),             // 67: verdict.v1.ResolveRequest
-	(*ResolveUnchangedRequest)(nil),    // 68: verdict.v1.ResolveUnchangedRequest
-	(*BranchSettlement)(nil),           // 69: verdict.v1.BranchSettlement
-	(*ForgetRequest)(nil),              // 70: verdict.v1.ForgetRequest
-	(*RetryRequest)(nil),               // 71: verdict.v1.RetryRequest
-	(*ListHistoryRequest)(nil),         // 72: verdict.v1.ListHistoryRequest
-	(*ListHistoryResponse)(nil),        // 73: verdict.v1.ListHistoryResponse
-	(*EndedTransaction)(nil),           // 74: verdict.v1.EndedTransaction
-	(*HistoryGap)(nil),                 // 75: verdict.v1.HistoryGap
-	(*GetLimitsRequest)(nil),           // 76: verdict.v1.GetLimitsRequest
-	(*ClusterLimits)(nil),              // 77: verdict.v1.ClusterLimits
-	(*Limit)(nil),                      // 78: verdict.v1.Limit
-	(*GetSettingsRequest)(nil),         // 79: verdict.v1.GetSettingsRequest
-	(*ClusterSettings)(nil),            // 80: verdict.v1.ClusterSettings
-	(*ChangeSettingsRequest)(nil),      // 81: verdict.v1.ChangeSettingsRequest
-	(*ChangeSettingsResponse)(nil),     // 82: verdict.v1.ChangeSettingsResponse
-	(*ListAuditRequest)(nil),           // 83: verdict.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),          // 84: verdict.v1.ListAuditResponse
-	(*AuditRecord)(nil),                // 85: verdict.v1.AuditRecord
-	(*ListResourcesRequest)(nil),       // 86: verdict.v1.ListResourcesRequest
-	(*ListResourcesResponse)(nil),      // 87: verdict.v1.ListResourcesResponse
-	(*ResourceStatus)(nil),             // 88: verdict.v1.ResourceStatus
-	(*PreparedBranch)(nil),             // 89: verdict.v1.PreparedBranch
-	(*TransferLeaderRequest)(nil),      // 90: verdict.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),     // 91: verdict.v1.TransferLeaderResponse
-	(*ErrorDetail)(nil),                // 92: verdict.v1.ErrorDetail
-	(*BackupRequest)(nil),              // 93: verdict.v1.BackupRequest
-	(*BackupChunk)(nil),                // 94: verdict.v1.BackupChunk
-	(*GetRestoreRequest)(nil),          // 95: verdict.v1.GetRestoreRequest
-	(*RestoreStatus)(nil),              // 96: verdict.v1.RestoreStatus
-	(*ResourceError)(nil),              // 97: verdict.v1.ResourceError
-	(*AdvanceRestoreRequest)(nil),      // 98: verdict.v1.AdvanceRestoreRequest
-	(*ListFrozenRequest)(nil),          // 99: verdict.v1.ListFrozenRequest
-	(*ListFrozenResponse)(nil),         // 100: verdict.v1.ListFrozenResponse
-	(*FrozenTransaction)(nil),          // 101: verdict.v1.FrozenTransaction
-	(*FrozenBranch)(nil),               // 102: verdict.v1.FrozenBranch
-	(*ThawRequest)(nil),                // 103: verdict.v1.ThawRequest
-	(*GetVersionRequest)(nil),          // 104: verdict.v1.GetVersionRequest
-	(*NodeVersion)(nil),                // 105: verdict.v1.NodeVersion
-	(*LedgerDigest)(nil),               // 106: verdict.v1.LedgerDigest
-	(*NodeAddress)(nil),                // 107: verdict.v1.NodeAddress
-	(*ChangeMembersRequest)(nil),       // 108: verdict.v1.ChangeMembersRequest
-	(*ChangeMembersResponse)(nil),      // 109: verdict.v1.ChangeMembersResponse
-	(*ReportDoubtRequest)(nil),         // 110: verdict.v1.ReportDoubtRequest
-	(*ReportDoubtResponse)(nil),        // 111: verdict.v1.ReportDoubtResponse
-	(*HoldRequest)(nil),                // 112: verdict.v1.HoldRequest
-	(*HoldResponse)(nil),               // 113: verdict.v1.HoldResponse
-	(*CheckDatabaseRequest)(nil),       // 114: verdict.v1.CheckDatabaseRequest
-	(*CheckDatabaseResponse)(nil),      // 115: verdict.v1.CheckDatabaseResponse
-	(*UpgradeRequest)(nil),             // 116: verdict.v1.UpgradeRequest
-	(*UpgradeResponse)(nil),            // 117: verdict.v1.UpgradeResponse
-	(*CallFrame)(nil),                  // 118: verdict.v1.CallFrame
-	(*MultiplexedCall)(nil),            // 119: verdict.v1.MultiplexedCall
-	(*ReplyFrame)(nil),                 // 120: verdict.v1.ReplyFrame
-	(*MultiplexedReply)(nil),           // 121: verdict.v1.MultiplexedReply
-	(*SagaRequest)(nil),                // 122: verdict.v1.SagaRequest
-	(*FindSagaRequest)(nil),            // 123: verdict.v1.FindSagaRequest
-	(*SignalRequest)(nil),              // 124: verdict.v1.SignalRequest
-	(*SagaStatus)(nil),                 // 125: verdict.v1.SagaStatus
-	(*StepDetails)(nil),                // 126: verdict.v1.StepDetails
-	(*StepCall)(nil),                   // 127: verdict.v1.StepCall
-	(*ListSagasRequest)(nil),           // 128: verdict.v1.ListSagasRequest
-	(*ListSagasResponse)(nil),          // 129: verdict.v1.ListSagasResponse
-	(*ListedSaga)(nil),                 // 130: verdict.v1.ListedSaga
-	(*WebSagaRequest)(nil),             // 131: verdict.v1.WebSagaRequest
-	(*StepReferences)(nil),             // 132: verdict.v1.StepReferences
-	(*ListParkedRequest)(nil),          // 133: verdict.v1.ListParkedRequest
-	(*ListParkedResponse)(nil),         // 134: verdict.v1.ListParkedResponse
-	(*ParkedStep)(nil),                 // 135: verdict.v1.ParkedStep
-	(*ResourceProblems)(nil),           // 136: verdict.v1.ResourceProblems
-	(*ForceRetryRequest)(nil),          // 137: verdict.v1.ForceRetryRequest
-	(*ReadLogRequest)(nil),             // 138: verdict.v1.ReadLogRequest
-	(*LogBatch)(nil),                   // 139: verdict.v1.LogBatch
-	(*ReadSnapshotRequest)(nil),        // 140: verdict.v1.ReadSnapshotRequest
-	(*SnapshotChunk)(nil),              // 141: verdict.v1.SnapshotChunk
-	(*ReviewRequest)(nil),              // 142: verdict.v1.ReviewRequest
-	(*ReviewResponse)(nil),             // 143: verdict.v1.ReviewResponse
-	(*ReviewedTransaction)(nil),        // 144: verdict.v1.ReviewedTransaction
-	(*ScanRecordsRequest)(nil),         // 145: verdict.v1.ScanRecordsRequest
-	(*ScanRecordsResponse)(nil),        // 146: verdict.v1.ScanRecordsResponse
-	(*RecordGroup)(nil),                // 147: verdict.v1.RecordGroup
-	(*CloseRestoreRequest)(nil),        // 148: verdict.v1.CloseRestoreRequest
-	(*ListedSaga_Step)(nil),            // 149: verdict.v1.ListedSaga.Step
-	(*StepReferences_Reference)(nil),   // 150: verdict.v1.StepReferences.Reference
-	nil,                                // 151: verdict.v1.LogBatch.EntriesEntry
-	nil,                                // 152: verdict.v1.LogBatch.NodesEntry
+	(ErrorKind)(0),                     // 6: verdict.v1.ErrorKind
+	(Transition_Step)(0),               // 7: verdict.v1.Transition.Step
+	(BranchInstruction_Instruction)(0), // 8: verdict.v1.BranchInstruction.Instruction
+	(OnePhaseResponse_Conclusion)(0),   // 9: verdict.v1.OnePhaseResponse.Conclusion
+	(ErrorDetail_Code)(0),              // 10: verdict.v1.ErrorDetail.Code
+	(RestoreStatus_Stage)(0),           // 11: verdict.v1.RestoreStatus.Stage
+	(FrozenBranch_Evidence)(0),         // 12: verdict.v1.FrozenBranch.Evidence
+	(MultiplexedCall_Method)(0),        // 13: verdict.v1.MultiplexedCall.Method
+	(ListedSaga_Stage)(0),              // 14: verdict.v1.ListedSaga.Stage
+	(*Reason)(nil),                     // 15: verdict.v1.Reason
+	(*BranchId)(nil),                   // 16: verdict.v1.BranchId
+	(*Branch)(nil),                     // 17: verdict.v1.Branch
+	(*BranchCredential)(nil),           // 18: verdict.v1.BranchCredential
+	(*BeginRequest)(nil),               // 19: verdict.v1.BeginRequest
+	(*EnlistRequest)(nil),              // 20: verdict.v1.EnlistRequest
+	(*CommitRequest)(nil),              // 21: verdict.v1.CommitRequest
+	(*RunSagaRequest)(nil),             // 22: verdict.v1.RunSagaRequest
+	(*SagaStep)(nil),                   // 23: verdict.v1.SagaStep
+	(*Retry)(nil),                      // 24: verdict.v1.Retry
+	(*StepResult)(nil),                 // 25: verdict.v1.StepResult
+	(*SessionRef)(nil),                 // 26: verdict.v1.SessionRef
+	(*OpenSessionRequest)(nil),         // 27: verdict.v1.OpenSessionRequest
+	(*OpenSessionResponse)(nil),        // 28: verdict.v1.OpenSessionResponse
+	(*RollbackRequest)(nil),            // 29: verdict.v1.RollbackRequest
+	(*GetRequest)(nil),                 // 30: verdict.v1.GetRequest
+	(*ListRequest)(nil),                // 31: verdict.v1.ListRequest
+	(*ListResponse)(nil),               // 32: verdict.v1.ListResponse
+	(*BranchStatus)(nil),               // 33: verdict.v1.BranchStatus
+	(*TransactionStatus)(nil),          // 34: verdict.v1.TransactionStatus
+	(*WatchRequest)(nil),               // 35: verdict.v1.WatchRequest
+	(*WatchFilter)(nil),                // 36: verdict.v1.WatchFilter
+	(*WatchEvent)(nil),                 // 37: verdict.v1.WatchEvent
+	(*Gap)(nil),                        // 38: verdict.v1.Gap
+	(*Mark)(nil),                       // 39: verdict.v1.Mark
+	(*Transition)(nil),                 // 40: verdict.v1.Transition
+	(*VoteRequest)(nil),                // 41: verdict.v1.VoteRequest
+	(*ReportSettledRequest)(nil),       // 42: verdict.v1.ReportSettledRequest
+	(*SettledBranch)(nil),              // 43: verdict.v1.SettledBranch
+	(*ReportSettledResponse)(nil),      // 44: verdict.v1.ReportSettledResponse
+	(*InquireRequest)(nil),             // 45: verdict.v1.InquireRequest
+	(*BranchInstruction)(nil),          // 46: verdict.v1.BranchInstruction
+	(*Stamp)(nil),                      // 47: verdict.v1.Stamp
+	(*PrepareRequest)(nil),             // 48: verdict.v1.PrepareRequest
+	(*StepContext)(nil),                // 49: verdict.v1.StepContext
+	(*PrepareResponse)(nil),            // 50: verdict.v1.PrepareResponse
+	(*SettleRequest)(nil),              // 51: verdict.v1.SettleRequest
+	(*SettleResponse)(nil),             // 52: verdict.v1.SettleResponse
+	(*OnePhaseRequest)(nil),            // 53: verdict.v1.OnePhaseRequest
+	(*OnePhaseResponse)(nil),           // 54: verdict.v1.OnePhaseResponse
+	(*RecoverRequest)(nil),             // 55: verdict.v1.RecoverRequest
+	(*RecoverResponse)(nil),            // 56: verdict.v1.RecoverResponse
+	(*Up)(nil),                         // 57: verdict.v1.Up
+	(*Hello)(nil),                      // 58: verdict.v1.Hello
+	(*Reply)(nil),                      // 59: verdict.v1.Reply
+	(*NotAnswered)(nil),                // 60: verdict.v1.NotAnswered
+	(*Down)(nil),                       // 61: verdict.v1.Down
+	(*Welcome)(nil),                    // 62: verdict.v1.Welcome
+	(*Ask)(nil),                        // 63: verdict.v1.Ask
+	(*ClusterStatusRequest)(nil),       // 64: verdict.v1.ClusterStatusRequest
+	(*ClusterStatusResponse)(nil),      // 65: verdict.v1.ClusterStatusResponse
+	(*NodeStatus)(nil),                 // 66: verdict.v1.NodeStatus
+	(*OperatorNote)(nil),               // 67: verdict.v1.OperatorNote
+	(*ResolveRequest)(nil),             // 68: verdict.v1.ResolveRequest
+	(*ResolveUnchangedRequest)(nil),    // 69: verdict.v1.ResolveUnchangedRequest
+	(*BranchSettlement)(nil),           // 70: verdict.v1.BranchSettlement
+	(*ForgetRequest)(nil),              // 71: verdict.v1.ForgetRequest
+	(*RetryRequest)(nil),               // 72: verdict.v1.RetryRequest
+	(*ListHistoryRequest)(nil),         // 73: verdict.v1.ListHistoryRequest
+	(*ListHistoryResponse)(nil),        // 74: verdict.v1.ListHistoryResponse
+	(*EndedTransaction)(nil),           // 75: verdict.v1.EndedTransaction
+	(*HistoryGap)(nil),                 // 76: verdict.v1.HistoryGap
+	(*GetLimitsRequest)(nil),           // 77: verdict.v1.GetLimitsRequest
+	(*ClusterLimits)(nil),              // 78: verdict.v1.ClusterLimits
+	(*Limit)(nil),                      // 79: verdict.v1.Limit
+	(*GetSettingsRequest)(nil),         // 80: verdict.v1.GetSettingsRequest
+	(*ClusterSettings)(nil),            // 81: verdict.v1.ClusterSettings
+	(*ChangeSettingsRequest)(nil),      // 82: verdict.v1.ChangeSettingsRequest
+	(*ChangeSettingsResponse)(nil),     // 83: verdict.v1.ChangeSettingsResponse
+	(*ListAuditRequest)(nil),           // 84: verdict.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),          // 85: verdict.v1.ListAuditResponse
+	(*AuditRecord)(nil),                // 86: verdict.v1.AuditRecord
+	(*ListResourcesRequest)(nil),       // 87: verdict.v1.ListResourcesRequest
+	(*ListResourcesResponse)(nil),      // 88: verdict.v1.ListResourcesResponse
+	(*ResourceStatus)(nil),             // 89: verdict.v1.ResourceStatus
+	(*PreparedBranch)(nil),             // 90: verdict.v1.PreparedBranch
+	(*TransferLeaderRequest)(nil),      // 91: verdict.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),     // 92: verdict.v1.TransferLeaderResponse
+	(*ErrorDetail)(nil),                // 93: verdict.v1.ErrorDetail
+	(*BackupRequest)(nil),              // 94: verdict.v1.BackupRequest
+	(*BackupChunk)(nil),                // 95: verdict.v1.BackupChunk
+	(*GetRestoreRequest)(nil),          // 96: verdict.v1.GetRestoreRequest
+	(*RestoreStatus)(nil),              // 97: verdict.v1.RestoreStatus
+	(*ResourceError)(nil),              // 98: verdict.v1.ResourceError
+	(*AdvanceRestoreRequest)(nil),      // 99: verdict.v1.AdvanceRestoreRequest
+	(*ListFrozenRequest)(nil),          // 100: verdict.v1.ListFrozenRequest
+	(*ListFrozenResponse)(nil),         // 101: verdict.v1.ListFrozenResponse
+	(*FrozenTransaction)(nil),          // 102: verdict.v1.FrozenTransaction
+	(*FrozenBranch)(nil),               // 103: verdict.v1.FrozenBranch
+	(*ThawRequest)(nil),                // 104: verdict.v1.ThawRequest
+	(*GetVersionRequest)(nil),          // 105: verdict.v1.GetVersionRequest
+	(*NodeVersion)(nil),                // 106: verdict.v1.NodeVersion
+	(*TimeLeft)(nil),                   // 107: verdict.v1.TimeLeft
+	(*LedgerDigest)(nil),               // 108: verdict.v1.LedgerDigest
+	(*NodeAddress)(nil),                // 109: verdict.v1.NodeAddress
+	(*ChangeMembersRequest)(nil),       // 110: verdict.v1.ChangeMembersRequest
+	(*ChangeMembersResponse)(nil),      // 111: verdict.v1.ChangeMembersResponse
+	(*ReportDoubtRequest)(nil),         // 112: verdict.v1.ReportDoubtRequest
+	(*ReportDoubtResponse)(nil),        // 113: verdict.v1.ReportDoubtResponse
+	(*HoldRequest)(nil),                // 114: verdict.v1.HoldRequest
+	(*HoldResponse)(nil),               // 115: verdict.v1.HoldResponse
+	(*CheckDatabaseRequest)(nil),       // 116: verdict.v1.CheckDatabaseRequest
+	(*CheckDatabaseResponse)(nil),      // 117: verdict.v1.CheckDatabaseResponse
+	(*UpgradeRequest)(nil),             // 118: verdict.v1.UpgradeRequest
+	(*UpgradeResponse)(nil),            // 119: verdict.v1.UpgradeResponse
+	(*CallFrame)(nil),                  // 120: verdict.v1.CallFrame
+	(*MultiplexedCall)(nil),            // 121: verdict.v1.MultiplexedCall
+	(*ReplyFrame)(nil),                 // 122: verdict.v1.ReplyFrame
+	(*MultiplexedReply)(nil),           // 123: verdict.v1.MultiplexedReply
+	(*SagaRequest)(nil),                // 124: verdict.v1.SagaRequest
+	(*FindSagaRequest)(nil),            // 125: verdict.v1.FindSagaRequest
+	(*SignalRequest)(nil),              // 126: verdict.v1.SignalRequest
+	(*SagaStatus)(nil),                 // 127: verdict.v1.SagaStatus
+	(*StepDetails)(nil),                // 128: verdict.v1.StepDetails
+	(*StepCall)(nil),                   // 129: verdict.v1.StepCall
+	(*ListSagasRequest)(nil),           // 130: verdict.v1.ListSagasRequest
+	(*ListSagasResponse)(nil),          // 131: verdict.v1.ListSagasResponse
+	(*ListedSaga)(nil),                 // 132: verdict.v1.ListedSaga
+	(*WebSagaRequest)(nil),             // 133: verdict.v1.WebSagaRequest
+	(*StepReferences)(nil),             // 134: verdict.v1.StepReferences
+	(*ListParkedRequest)(nil),          // 135: verdict.v1.ListParkedRequest
+	(*ListParkedResponse)(nil),         // 136: verdict.v1.ListParkedResponse
+	(*ParkedStep)(nil),                 // 137: verdict.v1.ParkedStep
+	(*ResourceProblems)(nil),           // 138: verdict.v1.ResourceProblems
+	(*ForceRetryRequest)(nil),          // 139: verdict.v1.ForceRetryRequest
+	(*ReadLogRequest)(nil),             // 140: verdict.v1.ReadLogRequest
+	(*LogBatch)(nil),                   // 141: verdict.v1.LogBatch
+	(*ReadSnapshotRequest)(nil),        // 142: verdict.v1.ReadSnapshotRequest
+	(*SnapshotChunk)(nil),              // 143: verdict.v1.SnapshotChunk
+	(*ReviewRequest)(nil),              // 144: verdict.v1.ReviewRequest
+	(*ReviewResponse)(nil),             // 145: verdict.v1.ReviewResponse
+	(*ReviewedTransaction)(nil),        // 146: verdict.v1.ReviewedTransaction
+	(*ScanRecordsRequest)(nil),         // 147: verdict.v1.ScanRecordsRequest
+	(*ScanRecordsResponse)(nil),        // 148: verdict.v1.ScanRecordsResponse
+	(*RecordGroup)(nil),                // 149: verdict.v1.RecordGroup
+	(*CloseRestoreRequest)(nil),        // 150: verdict.v1.CloseRestoreRequest
+	(*ListedSaga_Step)(nil),            // 151: verdict.v1.ListedSaga.Step
+	(*StepReferences_Reference)(nil),   // 152: verdict.v1.StepReferences.Reference
+	nil,                                // 153: verdict.v1.LogBatch.EntriesEntry
+	nil,                                // 154: verdict.v1.LogBatch.NodesEntry
 }
 var file_verdict_v1_verdict_proto_depIdxs = []int32{
 	0,   // 0: verdict.v1.Branch.vote:type_name -> verdict.v1.Vote
-	14,  // 1: verdict.v1.Branch.reason:type_name -> verdict.v1.Reason
-	25,  // 2: verdict.v1.BeginRequest.session:type_name -> verdict.v1.SessionRef
-	16,  // 3: verdict.v1.EnlistRequest.branches:type_name -> verdict.v1.Branch
-	16,  // 4: verdict.v1.CommitRequest.branches:type_name -> verdict.v1.Branch
-	25,  // 5: verdict.v1.CommitRequest.session:type_name -> verdict.v1.SessionRef
-	22,  // 6: verdict.v1.RunSagaRequest.steps:type_name -> verdict.v1.SagaStep
+	15,  // 1: verdict.v1.Branch.reason:type_name -> verdict.v1.Reason
+	26,  // 2: verdict.v1.BeginRequest.session:type_name -> verdict.v1.SessionRef
+	17,  // 3: verdict.v1.EnlistRequest.branches:type_name -> verdict.v1.Branch
+	17,  // 4: verdict.v1.CommitRequest.branches:type_name -> verdict.v1.Branch
+	26,  // 5: verdict.v1.CommitRequest.session:type_name -> verdict.v1.SessionRef
+	23,  // 6: verdict.v1.RunSagaRequest.steps:type_name -> verdict.v1.SagaStep
 	4,   // 7: verdict.v1.RunSagaRequest.reply_when:type_name -> verdict.v1.ReplyWhen
 	5,   // 8: verdict.v1.SagaStep.kind:type_name -> verdict.v1.StepKind
-	23,  // 9: verdict.v1.SagaStep.retry:type_name -> verdict.v1.Retry
-	33,  // 10: verdict.v1.ListResponse.transactions:type_name -> verdict.v1.TransactionStatus
+	24,  // 9: verdict.v1.SagaStep.retry:type_name -> verdict.v1.Retry
+	34,  // 10: verdict.v1.ListResponse.transactions:type_name -> verdict.v1.TransactionStatus
 	0,   // 11: verdict.v1.BranchStatus.vote:type_name -> verdict.v1.Vote
-	14,  // 12: verdict.v1.BranchStatus.reason:type_name -> verdict.v1.Reason
+	15,  // 12: verdict.v1.BranchStatus.reason:type_name -> verdict.v1.Reason
 	3,   // 13: verdict.v1.BranchStatus.settlement:type_name -> verdict.v1.Settlement
 	5,   // 14: verdict.v1.BranchStatus.kind:type_name -> verdict.v1.StepKind
-	2,   // 15: verdict.v1.TransactionStatus.state:type_name -> verdict.v1.State
-	1,   // 16: verdict.v1.TransactionStatus.outcome:type_name -> verdict.v1.Outcome
-	14,  // 17: verdict.v1.TransactionStatus.reason:type_name -> verdict.v1.Reason
-	32,  // 18: verdict.v1.TransactionStatus.branches:type_name -> verdict.v1.BranchStatus
-	66,  // 19: verdict.v1.TransactionStatus.words:type_name -> verdict.v1.OperatorNote
-	17,  // 20: verdict.v1.TransactionStatus.credentials:type_name -> verdict.v1.BranchCredential
-	24,  // 21: verdict.v1.TransactionStatus.results:type_name -> verdict.v1.StepResult
-	35,  // 22: verdict.v1.WatchRequest.filter:type_name -> verdict.v1.WatchFilter
-	1,   // 23: verdict.v1.WatchFilter.outcome:type_name -> verdict.v1.Outcome
-	39,  // 24: verdict.v1.WatchEvent.transition:type_name -> verdict.v1.Transition
-	37,  // 25: verdict.v1.WatchEvent.gap:type_name -> verdict.v1.Gap
-	38,  // 26: verdict.v1.WatchEvent.mark:type_name -> verdict.v1.Mark
-	6,   // 27: verdict.v1.Transition.step:type_name -> verdict.v1.Transition.Step
-	1,   // 28: verdict.v1.Transition.outcome:type_name -> verdict.v1.Outcome
-	14,  // 29: verdict.v1.Transition.reason:type_name -> verdict.v1.Reason
-	3,   // 30: verdict.v1.Transition.settlement:type_name -> verdict.v1.Settlement
-	15,  // 31: verdict.v1.VoteRequest.branch:type_name -> verdict.v1.BranchId
-	0,   // 32: verdict.v1.VoteRequest.vote:type_name -> verdict.v1.Vote
-	14,  // 33: verdict.v1.VoteRequest.reason:type_name -> verdict.v1.Reason
-	42,  // 34: verdict.v1.ReportSettledRequest.branches:type_name -> verdict.v1.SettledBranch
-	3,   // 35: verdict.v1.SettledBranch.settlement:type_name -> verdict.v1.Settlement
-	15,  // 36: verdict.v1.InquireRequest.branch:type_name -> verdict.v1.BranchId
-	7,   // 37: verdict.v1.BranchInstruction.instruction:type_name -> verdict.v1.BranchInstruction.Instruction
-	46,  // 38: verdict.v1.BranchInstruction.stamp:type_name -> verdict.v1.Stamp
-	46,  // 39: verdict.v1.PrepareRequest.stamp:type_name -> verdict.v1.Stamp
-	15,  // 40: verdict.v1.PrepareRequest.branch:type_name -> verdict.v1.BranchId
-	48,  // 41: verdict.v1.PrepareRequest.step:type_name -> verdict.v1.StepContext
-	24,  // 42: verdict.v1.StepContext.results:type_name -> verdict.v1.StepResult
-	0,   // 43: verdict.v1.PrepareResponse.vote:type_name -> verdict.v1.Vote
-	14,  // 44: verdict.v1.PrepareResponse.reason:type_name -> verdict.v1.Reason
-	46,  // 45: verdict.v1.SettleRequest.stamp:type_name -> verdict.v1.Stamp
-	15,  // 46: verdict.v1.SettleRequest.branch:type_name -> verdict.v1.BranchId
-	3,   // 47: verdict.v1.SettleResponse.settlement:type_name -> verdict.v1.Settlement
-	14,  // 48: verdict.v1.SettleResponse.reason:type_name -> verdict.v1.Reason
-	46,  // 49: verdict.v1.OnePhaseRequest.stamp:type_name -> verdict.v1.Stamp
-	15,  // 50: verdict.v1.OnePhaseRequest.branch:type_name -> verdict.v1.BranchId
-	48,  // 51: verdict.v1.OnePhaseRequest.step:type_name -> verdict.v1.StepContext
-	8,   // 52: verdict.v1.OnePhaseResponse.conclusion:type_name -> verdict.v1.OnePhaseResponse.Conclusion
-	14,  // 53: verdict.v1.OnePhaseResponse.reason:type_name -> verdict.v1.Reason
-	46,  // 54: verdict.v1.RecoverRequest.stamp:type_name -> verdict.v1.Stamp
-	15,  // 55: verdict.v1.RecoverResponse.prepared:type_name -> verdict.v1.BranchId
-	57,  // 56: verdict.v1.Up.hello:type_name -> verdict.v1.Hello
-	58,  // 57: verdict.v1.Up.replies:type_name -> verdict.v1.Reply
-	49,  // 58: verdict.v1.Reply.prepare:type_name -> verdict.v1.PrepareResponse
-	51,  // 59: verdict.v1.Reply.settle:type_name -> verdict.v1.SettleResponse
-	53,  // 60: verdict.v1.Reply.commit_one_phase:type_name -> verdict.v1.OnePhaseResponse
-	55,  // 61: verdict.v1.Reply.recover:type_name -> verdict.v1.RecoverResponse
-	59,  // 62: verdict.v1.Reply.not_answered:type_name -> verdict.v1.NotAnswered
-	61,  // 63: verdict.v1.Down.welcome:type_name -> verdict.v1.Welcome
-	62,  // 64: verdict.v1.Down.asks:type_name -> verdict.v1.Ask
-	47,  // 65: verdict.v1.Ask.prepare:type_name -> verdict.v1.PrepareRequest
-	50,  // 66: verdict.v1.Ask.commit:type_name -> verdict.v1.SettleRequest
-	50,  // 67: verdict.v1.Ask.rollback:type_name -> verdict.v1.SettleRequest
-	52,  // 68: verdict.v1.Ask.commit_one_phase:type_name -> verdict.v1.OnePhaseRequest
-	54,  // 69: verdict.v1.Ask.recover:type_name -> verdict.v1.RecoverRequest
-	65,  // 70: verdict.v1.ClusterStatusResponse.nodes:type_name -> verdict.v1.NodeStatus
-	66,  // 71: verdict.v1.ResolveRequest.word:type_name -> verdict.v1.OperatorNote
-	1,   // 72: verdict.v1.ResolveRequest.outcome:type_name -> verdict.v1.Outcome
-	69,  // 73: verdict.v1.ResolveRequest.branch:type_name -> verdict.v1.BranchSettlement
-	67,  // 74: verdict.v1.ResolveUnchangedRequest.decision:type_name -> verdict.v1.ResolveRequest
-	3,   // 75: verdict.v1.BranchSettlement.settlement:type_name -> verdict.v1.Settlement
-	66,  // 76: verdict.v1.ForgetRequest.word:type_name -> verdict.v1.OperatorNote
-	1,   // 77: verdict.v1.ListHistoryRequest.outcome:type_name -> verdict.v1.Outcome
-	74,  // 78: verdict.v1.ListHistoryResponse.transactions:type_name -> verdict.v1.EndedTransaction
-	75,  // 79: verdict.v1.ListHistoryResponse.gaps:type_name -> verdict.v1.HistoryGap
-	1,   // 80: verdict.v1.EndedTransaction.outcome:type_name -> verdict.v1.Outcome
-	14,  // 81: verdict.v1.EndedTransaction.reason:type_name -> verdict.v1.Reason
-	78,  // 82: verdict.v1.ClusterLimits.limits:type_name -> verdict.v1.Limit
-	66,  // 83: verdict.v1.ChangeSettingsRequest.note:type_name -> verdict.v1.OperatorNote
-	80,  // 84: verdict.v1.ChangeSettingsResponse.settings:type_name -> verdict.v1.ClusterSettings
-	85,  // 85: verdict.v1.ListAuditResponse.records:type_name -> verdict.v1.AuditRecord
-	66,  // 86: verdict.v1.AuditRecord.note:type_name -> verdict.v1.OperatorNote
-	88,  // 87: verdict.v1.ListResourcesResponse.resources:type_name -> verdict.v1.ResourceStatus
-	89,  // 88: verdict.v1.ResourceStatus.prepared:type_name -> verdict.v1.PreparedBranch
-	15,  // 89: verdict.v1.PreparedBranch.branch:type_name -> verdict.v1.BranchId
-	2,   // 90: verdict.v1.PreparedBranch.state:type_name -> verdict.v1.State
-	1,   // 91: verdict.v1.PreparedBranch.outcome:type_name -> verdict.v1.Outcome
-	9,   // 92: verdict.v1.ErrorDetail.code:type_name -> verdict.v1.ErrorDetail.Code
-	10,  // 93: verdict.v1.RestoreStatus.stage:type_name -> verdict.v1.RestoreStatus.Stage
-	97,  // 94: verdict.v1.RestoreStatus.unread:type_name -> verdict.v1.ResourceError
-	10,  // 95: verdict.v1.AdvanceRestoreRequest.stage:type_name -> verdict.v1.RestoreStatus.Stage
-	66,  // 96: verdict.v1.AdvanceRestoreRequest.note:type_name -> verdict.v1.OperatorNote
-	101, // 97: verdict.v1.ListFrozenResponse.transactions:type_name -> verdict.v1.FrozenTransaction
-	97,  // 98: verdict.v1.ListFrozenResponse.unread:type_name -> verdict.v1.ResourceError
-	102, // 99: verdict.v1.FrozenTransaction.branches:type_name -> verdict.v1.FrozenBranch
-	1,   // 100: verdict.v1.FrozenTransaction.proven:type_name -> verdict.v1.Outcome
-	11,  // 101: verdict.v1.FrozenBranch.evidence:type_name -> verdict.v1.FrozenBranch.Evidence
-	1,   // 102: verdict.v1.ThawRequest.outcome:type_name -> verdict.v1.Outcome
-	102, // 103: verdict.v1.ThawRequest.branches:type_name -> verdict.v1.FrozenBranch
-	66,  // 104: verdict.v1.ThawRequest.note:type_name -> verdict.v1.OperatorNote
-	106, // 105: verdict.v1.NodeVersion.digests:type_name -> verdict.v1.LedgerDigest
-	107, // 106: verdict.v1.ChangeMembersRequest.add:type_name -> verdict.v1.NodeAddress
-	107, // 107: verdict.v1.ChangeMembersRequest.moved:type_name -> verdict.v1.NodeAddress
-	66,  // 108: verdict.v1.ChangeMembersRequest.note:type_name -> verdict.v1.OperatorNote
-	107, // 109: verdict.v1.ChangeMembersResponse.voters:type_name -> verdict.v1.NodeAddress
-	15,  // 110: verdict.v1.ReportDoubtRequest.branch:type_name -> verdict.v1.BranchId
-	66,  // 111: verdict.v1.UpgradeRequest.note:type_name -> verdict.v1.OperatorNote
-	119, // 112: verdict.v1.CallFrame.calls:type_name -> verdict.v1.MultiplexedCall
-	12,  // 113: verdict.v1.MultiplexedCall.method:type_name -> verdict.v1.MultiplexedCall.Method
-	121, // 114: verdict.v1.ReplyFrame.replies:type_name -> verdict.v1.MultiplexedReply
-	21,  // 115: verdict.v1.SagaRequest.saga:type_name -> verdict.v1.RunSagaRequest
-	0,   // 116: verdict.v1.SignalRequest.vote:type_name -> verdict.v1.Vote
-	33,  // 117: verdict.v1.SagaStatus.transaction:type_name -> verdict.v1.TransactionStatus
-	24,  // 118: verdict.v1.SagaStatus.inputs:type_name -> verdict.v1.StepResult
-	126, // 119: verdict.v1.SagaStatus.steps:type_name -> verdict.v1.StepDetails
-	5,   // 120: verdict.v1.StepDetails.kind:type_name -> verdict.v1.StepKind
-	127, // 121: verdict.v1.StepDetails.run:type_name -> verdict.v1.StepCall
-	127, // 122: verdict.v1.StepDetails.settle:type_name -> verdict.v1.StepCall
-	14,  // 123: verdict.v1.StepDetails.refusal:type_name -> verdict.v1.Reason
-	3,   // 124: verdict.v1.StepDetails.settlement:type_name -> verdict.v1.Settlement
-	13,  // 125: verdict.v1.ListSagasRequest.stage:type_name -> verdict.v1.ListedSaga.Stage
-	130, // 126: verdict.v1.ListSagasResponse.sagas:type_name -> verdict.v1.ListedSaga
-	13,  // 127: verdict.v1.ListedSaga.stage:type_name -> verdict.v1.ListedSaga.Stage
-	149, // 128: verdict.v1.ListedSaga.current:type_name -> verdict.v1.ListedSaga.Step
-	21,  // 129: verdict.v1.WebSagaRequest.saga:type_name -> verdict.v1.RunSagaRequest
-	132, // 130: verdict.v1.WebSagaRequest.references:type_name -> verdict.v1.StepReferences
-	150, // 131: verdict.v1.StepReferences.values:type_name -> verdict.v1.StepReferences.Reference
-	15,  // 132: verdict.v1.ListParkedRequest.after:type_name -> verdict.v1.BranchId
-	135, // 133: verdict.v1.ListParkedResponse.steps:type_name -> verdict.v1.ParkedStep
-	136, // 134: verdict.v1.ListParkedResponse.resources:type_name -> verdict.v1.ResourceProblems
-	15,  // 135: verdict.v1.ParkedStep.step:type_name -> verdict.v1.BranchId
-	1,   // 136: verdict.v1.ParkedStep.outcome:type_name -> verdict.v1.Outcome
-	151, // 137: verdict.v1.LogBatch.entries:type_name -> verdict.v1.LogBatch.EntriesEntry
-	152, // 138: verdict.v1.LogBatch.nodes:type_name -> verdict.v1.LogBatch.NodesEntry
-	66,  // 139: verdict.v1.ReviewRequest.note:type_name -> verdict.v1.OperatorNote
-	144, // 140: verdict.v1.ReviewResponse.transactions:type_name -> verdict.v1.ReviewedTransaction
-	147, // 141: verdict.v1.ScanRecordsResponse.groups:type_name -> verdict.v1.RecordGroup
-	97,  // 142: verdict.v1.ScanRecordsResponse.unread:type_name -> verdict.v1.ResourceError
-	66,  // 143: verdict.v1.CloseRestoreRequest.note:type_name -> verdict.v1.OperatorNote
-	18,  // 144: verdict.v1.Transactions.Begin:input_type -> verdict.v1.BeginRequest
-	19,  // 145: verdict.v1.Transactions.Enlist:input_type -> verdict.v1.EnlistRequest
-	20,  // 146: verdict.v1.Transactions.Commit:input_type -> verdict.v1.CommitRequest
-	21,  // 147: verdict.v1.Transactions.RunSaga:input_type -> verdict.v1.RunSagaRequest
-	28,  // 148: verdict.v1.Transactions.Rollback:input_type -> verdict.v1.RollbackRequest
-	29,  // 149: verdict.v1.Transactions.Get:input_type -> verdict.v1.GetRequest
-	30,  // 150: verdict.v1.Transactions.List:input_type -> verdict.v1.ListRequest
-	34,  // 151: verdict.v1.Transactions.Watch:input_type -> verdict.v1.WatchRequest
-	118, // 152: verdict.v1.Multiplexer.Exchange:input_type -> verdict.v1.CallFrame
-	26,  // 153: verdict.v1.Sessions.Open:input_type -> verdict.v1.OpenSessionRequest
-	40,  // 154: verdict.v1.Branches.Vote:input_type -> verdict.v1.VoteRequest
-	41,  // 155: verdict.v1.Branches.ReportSettled:input_type -> verdict.v1.ReportSettledRequest
-	44,  // 156: verdict.v1.Branches.Inquire:input_type -> verdict.v1.InquireRequest
-	56,  // 157: verdict.v1.Branches.Attach:input_type -> verdict.v1.Up
-	47,  // 158: verdict.v1.Participant.Prepare:input_type -> verdict.v1.PrepareRequest
-	50,  // 159: verdict.v1.Participant.Commit:input_type -> verdict.v1.SettleRequest
-	50,  // 160: verdict.v1.Participant.Rollback:input_type -> verdict.v1.SettleRequest
-	52,  // 161: verdict.v1.Participant.CommitOnePhase:input_type -> verdict.v1.OnePhaseRequest
-	54,  // 162: verdict.v1.Participant.Recover:input_type -> verdict.v1.RecoverRequest
-	63,  // 163: verdict.v1.Operator.ClusterStatus:input_type -> verdict.v1.ClusterStatusRequest
-	90,  // 164: verdict.v1.Operator.TransferLeader:input_type -> verdict.v1.TransferLeaderRequest
-	67,  // 165: verdict.v1.Operator.Resolve:input_type -> verdict.v1.ResolveRequest
-	70,  // 166: verdict.v1.Operator.Forget:input_type -> verdict.v1.ForgetRequest
-	71,  // 167: verdict.v1.Operator.Retry:input_type -> verdict.v1.RetryRequest
-	72,  // 168: verdict.v1.Operator.ListHistory:input_type -> verdict.v1.ListHistoryRequest
-	76,  // 169: verdict.v1.Operator.GetLimits:input_type -> verdict.v1.GetLimitsRequest
-	79,  // 170: verdict.v1.Operator.GetSettings:input_type -> verdict.v1.GetSettingsRequest
-	81,  // 171: verdict.v1.Operator.ChangeSettings:input_type -> verdict.v1.ChangeSettingsRequest
-	83,  // 172: verdict.v1.Operator.ListAudit:input_type -> verdict.v1.ListAuditRequest
-	86,  // 173: verdict.v1.Operator.ListResources:input_type -> verdict.v1.ListResourcesRequest
-	104, // 174: verdict.v1.Cluster.GetVersion:input_type -> verdict.v1.GetVersionRequest
-	68,  // 175: verdict.v1.Cluster.ResolveUnchanged:input_type -> verdict.v1.ResolveUnchangedRequest
-	116, // 176: verdict.v1.Cluster.Upgrade:input_type -> verdict.v1.UpgradeRequest
-	108, // 177: verdict.v1.Cluster.ChangeMembers:input_type -> verdict.v1.ChangeMembersRequest
-	114, // 178: verdict.v1.Databases.CheckDatabase:input_type -> verdict.v1.CheckDatabaseRequest
-	110, // 179: verdict.v1.XaBranches.ReportDoubt:input_type -> verdict.v1.ReportDoubtRequest
-	112, // 180: verdict.v1.Holds.Hold:input_type -> verdict.v1.HoldRequest
-	122, // 181: verdict.v1.Sagas.Run:input_type -> verdict.v1.SagaRequest
-	123, // 182: verdict.v1.Sagas.Find:input_type -> verdict.v1.FindSagaRequest
-	124, // 183: verdict.v1.Sagas.Signal:input_type -> verdict.v1.SignalRequest
-	128, // 184: verdict.v1.SagaLists.List:input_type -> verdict.v1.ListSagasRequest
-	131, // 185: verdict.v1.WebSteps.RunSaga:input_type -> verdict.v1.WebSagaRequest
-	133, // 186: verdict.v1.WebSteps.ListParked:input_type -> verdict.v1.ListParkedRequest
-	137, // 187: verdict.v1.WebSteps.ForceRetry:input_type -> verdict.v1.ForceRetryRequest
-	93,  // 188: verdict.v1.Backups.Backup:input_type -> verdict.v1.BackupRequest
-	95,  // 189: verdict.v1.Backups.GetRestore:input_type -> verdict.v1.GetRestoreRequest
-	98,  // 190: verdict.v1.Backups.AdvanceRestore:input_type -> verdict.v1.AdvanceRestoreRequest
-	99,  // 191: verdict.v1.Backups.ListFrozen:input_type -> verdict.v1.ListFrozenRequest
-	103, // 192: verdict.v1.Backups.Thaw:input_type -> verdict.v1.ThawRequest
-	138, // 193: verdict.v1.BackupLog.ReadLog:input_type -> verdict.v1.ReadLogRequest
-	140, // 194: verdict.v1.BackupLog.ReadSnapshot:input_type -> verdict.v1.ReadSnapshotRequest
-	142, // 195: verdict.v1.Restores.Review:input_type -> verdict.v1.ReviewRequest
-	145, // 196: verdict.v1.Restores.ScanRecords:input_type -> verdict.v1.ScanRecordsRequest
-	148, // 197: verdict.v1.Restores.Close:input_type -> verdict.v1.CloseRestoreRequest
-	33,  // 198: verdict.v1.Transactions.Begin:output_type -> verdict.v1.TransactionStatus
-	33,  // 199: verdict.v1.Transactions.Enlist:output_type -> verdict.v1.TransactionStatus
-	33,  // 200: verdict.v1.Transactions.Commit:output_type -> verdict.v1.TransactionStatus
-	33,  // 201: verdict.v1.Transactions.RunSaga:output_type -> verdict.v1.TransactionStatus
-	33,  // 202: verdict.v1.Transactions.Rollback:output_type -> verdict.v1.TransactionStatus
-	33,  // 203: verdict.v1.Transactions.Get:output_type -> verdict.v1.TransactionStatus
-	31,  // 204: verdict.v1.Transactions.List:output_type -> verdict.v1.ListResponse
-	36,  // 205: verdict.v1.Transactions.Watch:output_type -> verdict.v1.WatchEvent
-	120, // 206: verdict.v1.Multiplexer.Exchange:output_type -> verdict.v1.ReplyFrame
-	27,  // 207: verdict.v1.Sessions.Open:output_type -> verdict.v1.OpenSessionResponse
-	45,  // 208: verdict.v1.Branches.Vote:output_type -> verdict.v1.BranchInstruction
-	43,  // 209: verdict.v1.Branches.ReportSettled:output_type -> verdict.v1.ReportSettledResponse
-	45,  // 210: verdict.v1.Branches.Inquire:output_type -> verdict.v1.BranchInstruction
-	60,  // 211: verdict.v1.Branches.Attach:output_type -> verdict.v1.Down
-	49,  // 212: verdict.v1.Participant.Prepare:output_type -> verdict.v1.PrepareResponse
-	51,  // 213: verdict.v1.Participant.Commit:output_type -> verdict.v1.SettleResponse
-	51,  // 214: verdict.v1.Participant.Rollback:output_type -> verdict.v1.SettleResponse
-	53,  // 215: verdict.v1.Participant.CommitOnePhase:output_type -> verdict.v1.OnePhaseResponse
-	55,  // 216: verdict.v1.Participant.Recover:output_type -> verdict.v1.RecoverResponse
-	64,  // 217: verdict.v1.Operator.ClusterStatus:output_type -> verdict.v1.ClusterStatusResponse
-	91,  // 218: verdict.v1.Operator.TransferLeader:output_type -> verdict.v1.TransferLeaderResponse
-	33,  // 219: verdict.v1.Operator.Resolve:output_type -> verdict.v1.TransactionStatus
-	33,  // 220: verdict.v1.Operator.Forget:output_type -> verdict.v1.TransactionStatus
-	33,  // 221: verdict.v1.Operator.Retry:output_type -> verdict.v1.TransactionStatus
-	73,  // 222: verdict.v1.Operator.ListHistory:output_type -> verdict.v1.ListHistoryResponse
-	77,  // 223: verdict.v1.Operator.GetLimits:output_type -> verdict.v1.ClusterLimits
-	80,  // 224: verdict.v1.Operator.GetSettings:output_type -> verdict.v1.ClusterSettings
-	82,  // 225: verdict.v1.Operator.ChangeSettings:output_type -> verdict.v1.ChangeSettingsResponse
-	84,  // 226: verdict.v1.Operator.ListAudit:output_type -> verdict.v1.ListAuditResponse
-	87,  // 227: verdict.v1.Operator.ListResources:output_type -> verdict.v1.ListResourcesResponse
-	105, // 228: verdict.v1.Cluster.GetVersion:output_type -> verdict.v1.NodeVersion
-	33,  // 229: verdict.v1.Cluster.ResolveUnchanged:output_type -> verdict.v1.TransactionStatus
-	117, // 230: verdict.v1.Cluster.Upgrade:output_type -> verdict.v1.UpgradeResponse
-	109, // 231: verdict.v1.Cluster.ChangeMembers:output_type -> verdict.v1.ChangeMembersResponse
-	115, // 232: verdict.v1.Databases.CheckDatabase:output_type -> verdict.v1.CheckDatabaseResponse
-	111, // 233: verdict.v1.XaBranches.ReportDoubt:output_type -> verdict.v1.ReportDoubtResponse
-	113, // 234: verdict.v1.Holds.Hold:output_type -> verdict.v1.HoldResponse
-	33,  // 235: verdict.v1.Sagas.Run:output_type -> verdict.v1.TransactionStatus
-	125, // 236: verdict.v1.Sagas.Find:output_type -> verdict.v1.SagaStatus
-	125, // 237: verdict.v1.Sagas.Signal:output_type -> verdict.v1.SagaStatus
-	129, // 238: verdict.v1.SagaLists.List:output_type -> verdict.v1.ListSagasResponse
-	33,  // 239: verdict.v1.WebSteps.RunSaga:output_type -> verdict.v1.TransactionStatus
-	134, // 240: verdict.v1.WebSteps.ListParked:output_type -> verdict.v1.ListParkedResponse
-	33,  // 241: verdict.v1.WebSteps.ForceRetry:output_type -> verdict.v1.TransactionStatus
-	94,  // 242: verdict.v1.Backups.Backup:output_type -> verdict.v1.BackupChunk
-	96,  // 243: verdict.v1.Backups.GetRestore:output_type -> verdict.v1.RestoreStatus
-	96,  // 244: verdict.v1.Backups.AdvanceRestore:output_type -> verdict.v1.RestoreStatus
-	100, // 245: verdict.v1.Backups.ListFrozen:output_type -> verdict.v1.ListFrozenResponse
-	96,  // 246: verdict.v1.Backups.Thaw:output_type -> verdict.v1.RestoreStatus
-	139, // 247: verdict.v1.BackupLog.ReadLog:output_type -> verdict.v1.LogBatch
-	141, // 248: verdict.v1.BackupLog.ReadSnapshot:output_type -> verdict.v1.SnapshotChunk
-	143, // 249: verdict.v1.Restores.Review:output_type -> verdict.v1.ReviewResponse
-	146, // 250: verdict.v1.Restores.ScanRecords:output_type -> verdict.v1.ScanRecordsResponse
-	96,  // 251: verdict.v1.Restores.Close:output_type -> verdict.v1.RestoreStatus
-	198, // [198:252] is the sub-list for method output_type
-	144, // [144:198] is the sub-list for method input_type
-	144, // [144:144] is the sub-list for extension type_name
-	144, // [144:144] is the sub-list for extension extendee
-	0,   // [0:144] is the sub-list for field type_name
+	6,   // 15: verdict.v1.BranchStatus.error_kind:type_name -> verdict.v1.ErrorKind
+	2,   // 16: verdict.v1.TransactionStatus.state:type_name -> verdict.v1.State
+	1,   // 17: verdict.v1.TransactionStatus.outcome:type_name -> verdict.v1.Outcome
+	15,  // 18: verdict.v1.TransactionStatus.reason:type_name -> verdict.v1.Reason
+	33,  // 19: verdict.v1.TransactionStatus.branches:type_name -> verdict.v1.BranchStatus
+	67,  // 20: verdict.v1.TransactionStatus.words:type_name -> verdict.v1.OperatorNote
+	18,  // 21: verdict.v1.TransactionStatus.credentials:type_name -> verdict.v1.BranchCredential
+	25,  // 22: verdict.v1.TransactionStatus.results:type_name -> verdict.v1.StepResult
+	36,  // 23: verdict.v1.WatchRequest.filter:type_name -> verdict.v1.WatchFilter
+	1,   // 24: verdict.v1.WatchFilter.outcome:type_name -> verdict.v1.Outcome
+	40,  // 25: verdict.v1.WatchEvent.transition:type_name -> verdict.v1.Transition
+	38,  // 26: verdict.v1.WatchEvent.gap:type_name -> verdict.v1.Gap
+	39,  // 27: verdict.v1.WatchEvent.mark:type_name -> verdict.v1.Mark
+	7,   // 28: verdict.v1.Transition.step:type_name -> verdict.v1.Transition.Step
+	1,   // 29: verdict.v1.Transition.outcome:type_name -> verdict.v1.Outcome
+	15,  // 30: verdict.v1.Transition.reason:type_name -> verdict.v1.Reason
+	3,   // 31: verdict.v1.Transition.settlement:type_name -> verdict.v1.Settlement
+	16,  // 32: verdict.v1.VoteRequest.branch:type_name -> verdict.v1.BranchId
+	0,   // 33: verdict.v1.VoteRequest.vote:type_name -> verdict.v1.Vote
+	15,  // 34: verdict.v1.VoteRequest.reason:type_name -> verdict.v1.Reason
+	43,  // 35: verdict.v1.ReportSettledRequest.branches:type_name -> verdict.v1.SettledBranch
+	3,   // 36: verdict.v1.SettledBranch.settlement:type_name -> verdict.v1.Settlement
+	16,  // 37: verdict.v1.InquireRequest.branch:type_name -> verdict.v1.BranchId
+	8,   // 38: verdict.v1.BranchInstruction.instruction:type_name -> verdict.v1.BranchInstruction.Instruction
+	47,  // 39: verdict.v1.BranchInstruction.stamp:type_name -> verdict.v1.Stamp
+	47,  // 40: verdict.v1.PrepareRequest.stamp:type_name -> verdict.v1.Stamp
+	16,  // 41: verdict.v1.PrepareRequest.branch:type_name -> verdict.v1.BranchId
+	49,  // 42: verdict.v1.PrepareRequest.step:type_name -> verdict.v1.StepContext
+	25,  // 43: verdict.v1.StepContext.results:type_name -> verdict.v1.StepResult
+	0,   // 44: verdict.v1.PrepareResponse.vote:type_name -> verdict.v1.Vote
+	15,  // 45: verdict.v1.PrepareResponse.reason:type_name -> verdict.v1.Reason
+	47,  // 46: verdict.v1.SettleRequest.stamp:type_name -> verdict.v1.Stamp
+	16,  // 47: verdict.v1.SettleRequest.branch:type_name -> verdict.v1.BranchId
+	3,   // 48: verdict.v1.SettleResponse.settlement:type_name -> verdict.v1.Settlement
+	15,  // 49: verdict.v1.SettleResponse.reason:type_name -> verdict.v1.Reason
+	47,  // 50: verdict.v1.OnePhaseRequest.stamp:type_name -> verdict.v1.Stamp
+	16,  // 51: verdict.v1.OnePhaseRequest.branch:type_name -> verdict.v1.BranchId
+	49,  // 52: verdict.v1.OnePhaseRequest.step:type_name -> verdict.v1.StepContext
+	9,   // 53: verdict.v1.OnePhaseResponse.conclusion:type_name -> verdict.v1.OnePhaseResponse.Conclusion
+	15,  // 54: verdict.v1.OnePhaseResponse.reason:type_name -> verdict.v1.Reason
+	47,  // 55: verdict.v1.RecoverRequest.stamp:type_name -> verdict.v1.Stamp
+	16,  // 56: verdict.v1.RecoverResponse.prepared:type_name -> verdict.v1.BranchId
+	58,  // 57: verdict.v1.Up.hello:type_name -> verdict.v1.Hello
+	59,  // 58: verdict.v1.Up.replies:type_name -> verdict.v1.Reply
+	50,  // 59: verdict.v1.Reply.prepare:type_name -> verdict.v1.PrepareResponse
+	52,  // 60: verdict.v1.Reply.settle:type_name -> verdict.v1.SettleResponse
+	54,  // 61: verdict.v1.Reply.commit_one_phase:type_name -> verdict.v1.OnePhaseResponse
+	56,  // 62: verdict.v1.Reply.recover:type_name -> verdict.v1.RecoverResponse
+	60,  // 63: verdict.v1.Reply.not_answered:type_name -> verdict.v1.NotAnswered
+	62,  // 64: verdict.v1.Down.welcome:type_name -> verdict.v1.Welcome
+	63,  // 65: verdict.v1.Down.asks:type_name -> verdict.v1.Ask
+	48,  // 66: verdict.v1.Ask.prepare:type_name -> verdict.v1.PrepareRequest
+	51,  // 67: verdict.v1.Ask.commit:type_name -> verdict.v1.SettleRequest
+	51,  // 68: verdict.v1.Ask.rollback:type_name -> verdict.v1.SettleRequest
+	53,  // 69: verdict.v1.Ask.commit_one_phase:type_name -> verdict.v1.OnePhaseRequest
+	55,  // 70: verdict.v1.Ask.recover:type_name -> verdict.v1.RecoverRequest
+	66,  // 71: verdict.v1.ClusterStatusResponse.nodes:type_name -> verdict.v1.NodeStatus
+	67,  // 72: verdict.v1.ResolveRequest.word:type_name -> verdict.v1.OperatorNote
+	1,   // 73: verdict.v1.ResolveRequest.outcome:type_name -> verdict.v1.Outcome
+	70,  // 74: verdict.v1.ResolveRequest.branch:type_name -> verdict.v1.BranchSettlement
+	68,  // 75: verdict.v1.ResolveUnchangedRequest.decision:type_name -> verdict.v1.ResolveRequest
+	3,   // 76: verdict.v1.BranchSettlement.settlement:type_name -> verdict.v1.Settlement
+	67,  // 77: verdict.v1.ForgetRequest.word:type_name -> verdict.v1.OperatorNote
+	1,   // 78: verdict.v1.ListHistoryRequest.outcome:type_name -> verdict.v1.Outcome
+	75,  // 79: verdict.v1.ListHistoryResponse.transactions:type_name -> verdict.v1.EndedTransaction
+	76,  // 80: verdict.v1.ListHistoryResponse.gaps:type_name -> verdict.v1.HistoryGap
+	1,   // 81: verdict.v1.EndedTransaction.outcome:type_name -> verdict.v1.Outcome
+	15,  // 82: verdict.v1.EndedTransaction.reason:type_name -> verdict.v1.Reason
+	79,  // 83: verdict.v1.ClusterLimits.limits:type_name -> verdict.v1.Limit
+	67,  // 84: verdict.v1.ChangeSettingsRequest.note:type_name -> verdict.v1.OperatorNote
+	81,  // 85: verdict.v1.ChangeSettingsResponse.settings:type_name -> verdict.v1.ClusterSettings
+	86,  // 86: verdict.v1.ListAuditResponse.records:type_name -> verdict.v1.AuditRecord
+	67,  // 87: verdict.v1.AuditRecord.note:type_name -> verdict.v1.OperatorNote
+	89,  // 88: verdict.v1.ListResourcesResponse.resources:type_name -> verdict.v1.ResourceStatus
+	90,  // 89: verdict.v1.ResourceStatus.prepared:type_name -> verdict.v1.PreparedBranch
+	6,   // 90: verdict.v1.ResourceStatus.error_kind:type_name -> verdict.v1.ErrorKind
+	16,  // 91: verdict.v1.PreparedBranch.branch:type_name -> verdict.v1.BranchId
+	2,   // 92: verdict.v1.PreparedBranch.state:type_name -> verdict.v1.State
+	1,   // 93: verdict.v1.PreparedBranch.outcome:type_name -> verdict.v1.Outcome
+	10,  // 94: verdict.v1.ErrorDetail.code:type_name -> verdict.v1.ErrorDetail.Code
+	11,  // 95: verdict.v1.RestoreStatus.stage:type_name -> verdict.v1.RestoreStatus.Stage
+	98,  // 96: verdict.v1.RestoreStatus.unread:type_name -> verdict.v1.ResourceError
+	11,  // 97: verdict.v1.AdvanceRestoreRequest.stage:type_name -> verdict.v1.RestoreStatus.Stage
+	67,  // 98: verdict.v1.AdvanceRestoreRequest.note:type_name -> verdict.v1.OperatorNote
+	102, // 99: verdict.v1.ListFrozenResponse.transactions:type_name -> verdict.v1.FrozenTransaction
+	98,  // 100: verdict.v1.ListFrozenResponse.unread:type_name -> verdict.v1.ResourceError
+	103, // 101: verdict.v1.FrozenTransaction.branches:type_name -> verdict.v1.FrozenBranch
+	1,   // 102: verdict.v1.FrozenTransaction.proven:type_name -> verdict.v1.Outcome
+	12,  // 103: verdict.v1.FrozenBranch.evidence:type_name -> verdict.v1.FrozenBranch.Evidence
+	1,   // 104: verdict.v1.ThawRequest.outcome:type_name -> verdict.v1.Outcome
+	103, // 105: verdict.v1.ThawRequest.branches:type_name -> verdict.v1.FrozenBranch
+	67,  // 106: verdict.v1.ThawRequest.note:type_name -> verdict.v1.OperatorNote
+	108, // 107: verdict.v1.NodeVersion.digests:type_name -> verdict.v1.LedgerDigest
+	107, // 108: verdict.v1.NodeVersion.time_left:type_name -> verdict.v1.TimeLeft
+	109, // 109: verdict.v1.ChangeMembersRequest.add:type_name -> verdict.v1.NodeAddress
+	109, // 110: verdict.v1.ChangeMembersRequest.moved:type_name -> verdict.v1.NodeAddress
+	67,  // 111: verdict.v1.ChangeMembersRequest.note:type_name -> verdict.v1.OperatorNote
+	109, // 112: verdict.v1.ChangeMembersResponse.voters:type_name -> verdict.v1.NodeAddress
+	16,  // 113: verdict.v1.ReportDoubtRequest.branch:type_name -> verdict.v1.BranchId
+	67,  // 114: verdict.v1.UpgradeRequest.note:type_name -> verdict.v1.OperatorNote
+	121, // 115: verdict.v1.CallFrame.calls:type_name -> verdict.v1.MultiplexedCall
+	13,  // 116: verdict.v1.MultiplexedCall.method:type_name -> verdict.v1.MultiplexedCall.Method
+	123, // 117: verdict.v1.ReplyFrame.replies:type_name -> verdict.v1.MultiplexedReply
+	22,  // 118: verdict.v1.SagaRequest.saga:type_name -> verdict.v1.RunSagaRequest
+	0,   // 119: verdict.v1.SignalRequest.vote:type_name -> verdict.v1.Vote
+	34,  // 120: verdict.v1.SagaStatus.transaction:type_name -> verdict.v1.TransactionStatus
+	25,  // 121: verdict.v1.SagaStatus.inputs:type_name -> verdict.v1.StepResult
+	128, // 122: verdict.v1.SagaStatus.steps:type_name -> verdict.v1.StepDetails
+	5,   // 123: verdict.v1.StepDetails.kind:type_name -> verdict.v1.StepKind
+	129, // 124: verdict.v1.StepDetails.run:type_name -> verdict.v1.StepCall
+	129, // 125: verdict.v1.StepDetails.settle:type_name -> verdict.v1.StepCall
+	15,  // 126: verdict.v1.StepDetails.refusal:type_name -> verdict.v1.Reason
+	3,   // 127: verdict.v1.StepDetails.settlement:type_name -> verdict.v1.Settlement
+	6,   // 128: verdict.v1.StepCall.error_kind:type_name -> verdict.v1.ErrorKind
+	14,  // 129: verdict.v1.ListSagasRequest.stage:type_name -> verdict.v1.ListedSaga.Stage
+	132, // 130: verdict.v1.ListSagasResponse.sagas:type_name -> verdict.v1.ListedSaga
+	14,  // 131: verdict.v1.ListedSaga.stage:type_name -> verdict.v1.ListedSaga.Stage
+	151, // 132: verdict.v1.ListedSaga.current:type_name -> verdict.v1.ListedSaga.Step
+	22,  // 133: verdict.v1.WebSagaRequest.saga:type_name -> verdict.v1.RunSagaRequest
+	134, // 134: verdict.v1.WebSagaRequest.references:type_name -> verdict.v1.StepReferences
+	152, // 135: verdict.v1.StepReferences.values:type_name -> verdict.v1.StepReferences.Reference
+	16,  // 136: verdict.v1.ListParkedRequest.after:type_name -> verdict.v1.BranchId
+	137, // 137: verdict.v1.ListParkedResponse.steps:type_name -> verdict.v1.ParkedStep
+	138, // 138: verdict.v1.ListParkedResponse.resources:type_name -> verdict.v1.ResourceProblems
+	16,  // 139: verdict.v1.ParkedStep.step:type_name -> verdict.v1.BranchId
+	1,   // 140: verdict.v1.ParkedStep.outcome:type_name -> verdict.v1.Outcome
+	153, // 141: verdict.v1.LogBatch.entries:type_name -> verdict.v1.LogBatch.EntriesEntry
+	154, // 142: verdict.v1.LogBatch.nodes:type_name -> verdict.v1.LogBatch.NodesEntry
+	67,  // 143: verdict.v1.ReviewRequest.note:type_name -> verdict.v1.OperatorNote
+	146, // 144: verdict.v1.ReviewResponse.transactions:type_name -> verdict.v1.ReviewedTransaction
+	149, // 145: verdict.v1.ScanRecordsResponse.groups:type_name -> verdict.v1.RecordGroup
+	98,  // 146: verdict.v1.ScanRecordsResponse.unread:type_name -> verdict.v1.ResourceError
+	67,  // 147: verdict.v1.CloseRestoreRequest.note:type_name -> verdict.v1.OperatorNote
+	19,  // 148: verdict.v1.Transactions.Begin:input_type -> verdict.v1.BeginRequest
+	20,  // 149: verdict.v1.Transactions.Enlist:input_type -> verdict.v1.EnlistRequest
+	21,  // 150: verdict.v1.Transactions.Commit:input_type -> verdict.v1.CommitRequest
+	22,  // 151: verdict.v1.Transactions.RunSaga:input_type -> verdict.v1.RunSagaRequest
+	29,  // 152: verdict.v1.Transactions.Rollback:input_type -> verdict.v1.RollbackRequest
+	30,  // 153: verdict.v1.Transactions.Get:input_type -> verdict.v1.GetRequest
+	31,  // 154: verdict.v1.Transactions.List:input_type -> verdict.v1.ListRequest
+	35,  // 155: verdict.v1.Transactions.Watch:input_type -> verdict.v1.WatchRequest
+	120, // 156: verdict.v1.Multiplexer.Exchange:input_type -> verdict.v1.CallFrame
+	27,  // 157: verdict.v1.Sessions.Open:input_type -> verdict.v1.OpenSessionRequest
+	41,  // 158: verdict.v1.Branches.Vote:input_type -> verdict.v1.VoteRequest
+	42,  // 159: verdict.v1.Branches.ReportSettled:input_type -> verdict.v1.ReportSettledRequest
+	45,  // 160: verdict.v1.Branches.Inquire:input_type -> verdict.v1.InquireRequest
+	57,  // 161: verdict.v1.Branches.Attach:input_type -> verdict.v1.Up
+	48,  // 162: verdict.v1.Participant.Prepare:input_type -> verdict.v1.PrepareRequest
+	51,  // 163: verdict.v1.Participant.Commit:input_type -> verdict.v1.SettleRequest
+	51,  // 164: verdict.v1.Participant.Rollback:input_type -> verdict.v1.SettleRequest
+	53,  // 165: verdict.v1.Participant.CommitOnePhase:input_type -> verdict.v1.OnePhaseRequest
+	55,  // 166: verdict.v1.Participant.Recover:input_type -> verdict.v1.RecoverRequest
+	64,  // 167: verdict.v1.Operator.ClusterStatus:input_type -> verdict.v1.ClusterStatusRequest
+	91,  // 168: verdict.v1.Operator.TransferLeader:input_type -> verdict.v1.TransferLeaderRequest
+	68,  // 169: verdict.v1.Operator.Resolve:input_type -> verdict.v1.ResolveRequest
+	71,  // 170: verdict.v1.Operator.Forget:input_type -> verdict.v1.ForgetRequest
+	72,  // 171: verdict.v1.Operator.Retry:input_type -> verdict.v1.RetryRequest
+	73,  // 172: verdict.v1.Operator.ListHistory:input_type -> verdict.v1.ListHistoryRequest
+	77,  // 173: verdict.v1.Operator.GetLimits:input_type -> verdict.v1.GetLimitsRequest
+	80,  // 174: verdict.v1.Operator.GetSettings:input_type -> verdict.v1.GetSettingsRequest
+	82,  // 175: verdict.v1.Operator.ChangeSettings:input_type -> verdict.v1.ChangeSettingsRequest
+	84,  // 176: verdict.v1.Operator.ListAudit:input_type -> verdict.v1.ListAuditRequest
+	87,  // 177: verdict.v1.Operator.ListResources:input_type -> verdict.v1.ListResourcesRequest
+	105, // 178: verdict.v1.Cluster.GetVersion:input_type -> verdict.v1.GetVersionRequest
+	69,  // 179: verdict.v1.Cluster.ResolveUnchanged:input_type -> verdict.v1.ResolveUnchangedRequest
+	118, // 180: verdict.v1.Cluster.Upgrade:input_type -> verdict.v1.UpgradeRequest
+	110, // 181: verdict.v1.Cluster.ChangeMembers:input_type -> verdict.v1.ChangeMembersRequest
+	116, // 182: verdict.v1.Databases.CheckDatabase:input_type -> verdict.v1.CheckDatabaseRequest
+	112, // 183: verdict.v1.XaBranches.ReportDoubt:input_type -> verdict.v1.ReportDoubtRequest
+	114, // 184: verdict.v1.Holds.Hold:input_type -> verdict.v1.HoldRequest
+	124, // 185: verdict.v1.Sagas.Run:input_type -> verdict.v1.SagaRequest
+	125, // 186: verdict.v1.Sagas.Find:input_type -> verdict.v1.FindSagaRequest
+	126, // 187: verdict.v1.Sagas.Signal:input_type -> verdict.v1.SignalRequest
+	130, // 188: verdict.v1.SagaLists.List:input_type -> verdict.v1.ListSagasRequest
+	133, // 189: verdict.v1.WebSteps.RunSaga:input_type -> verdict.v1.WebSagaRequest
+	135, // 190: verdict.v1.WebSteps.ListParked:input_type -> verdict.v1.ListParkedRequest
+	139, // 191: verdict.v1.WebSteps.ForceRetry:input_type -> verdict.v1.ForceRetryRequest
+	94,  // 192: verdict.v1.Backups.Backup:input_type -> verdict.v1.BackupRequest
+	96,  // 193: verdict.v1.Backups.GetRestore:input_type -> verdict.v1.GetRestoreRequest
+	99,  // 194: verdict.v1.Backups.AdvanceRestore:input_type -> verdict.v1.AdvanceRestoreRequest
+	100, // 195: verdict.v1.Backups.ListFrozen:input_type -> verdict.v1.ListFrozenRequest
+	104, // 196: verdict.v1.Backups.Thaw:input_type -> verdict.v1.ThawRequest
+	140, // 197: verdict.v1.BackupLog.ReadLog:input_type -> verdict.v1.ReadLogRequest
+	142, // 198: verdict.v1.BackupLog.ReadSnapshot:input_type -> verdict.v1.ReadSnapshotRequest
+	144, // 199: verdict.v1.Restores.Review:input_type -> verdict.v1.ReviewRequest
+	147, // 200: verdict.v1.Restores.ScanRecords:input_type -> verdict.v1.ScanRecordsRequest
+	150, // 201: verdict.v1.Restores.Close:input_type -> verdict.v1.CloseRestoreRequest
+	34,  // 202: verdict.v1.Transactions.Begin:output_type -> verdict.v1.TransactionStatus
+	34,  // 203: verdict.v1.Transactions.Enlist:output_type -> verdict.v1.TransactionStatus
+	34,  // 204: verdict.v1.Transactions.Commit:output_type -> verdict.v1.TransactionStatus
+	34,  // 205: verdict.v1.Transactions.RunSaga:output_type -> verdict.v1.TransactionStatus
+	34,  // 206: verdict.v1.Transactions.Rollback:output_type -> verdict.v1.TransactionStatus
+	34,  // 207: verdict.v1.Transactions.Get:output_type -> verdict.v1.TransactionStatus
+	32,  // 208: verdict.v1.Transactions.List:output_type -> verdict.v1.ListResponse
+	37,  // 209: verdict.v1.Transactions.Watch:output_type -> verdict.v1.WatchEvent
+	122, // 210: verdict.v1.Multiplexer.Exchange:output_type -> verdict.v1.ReplyFrame
+	28,  // 211: verdict.v1.Sessions.Open:output_type -> verdict.v1.OpenSessionResponse
+	46,  // 212: verdict.v1.Branches.Vote:output_type -> verdict.v1.BranchInstruction
+	44,  // 213: verdict.v1.Branches.ReportSettled:output_type -> verdict.v1.ReportSettledResponse
+	46,  // 214: verdict.v1.Branches.Inquire:output_type -> verdict.v1.BranchInstruction
+	61,  // 215: verdict.v1.Branches.Attach:output_type -> verdict.v1.Down
+	50,  // 216: verdict.v1.Participant.Prepare:output_type -> verdict.v1.PrepareResponse
+	52,  // 217: verdict.v1.Participant.Commit:output_type -> verdict.v1.SettleResponse
+	52,  // 218: verdict.v1.Participant.Rollback:output_type -> verdict.v1.SettleResponse
+	54,  // 219: verdict.v1.Participant.CommitOnePhase:output_type -> verdict.v1.OnePhaseResponse
+	56,  // 220: verdict.v1.Participant.Recover:output_type -> verdict.v1.RecoverResponse
+	65,  // 221: verdict.v1.Operator.ClusterStatus:output_type -> verdict.v1.ClusterStatusResponse
+	92,  // 222: verdict.v1.Operator.TransferLeader:output_type -> verdict.v1.TransferLeaderResponse
+	34,  // 223: verdict.v1.Operator.Resolve:output_type -> verdict.v1.TransactionStatus
+	34,  // 224: verdict.v1.Operator.Forget:output_type -> verdict.v1.TransactionStatus
+	34,  // 225: verdict.v1.Operator.Retry:output_type -> verdict.v1.TransactionStatus
+	74,  // 226: verdict.v1.Operator.ListHistory:output_type -> verdict.v1.ListHistoryResponse
+	78,  // 227: verdict.v1.Operator.GetLimits:output_type -> verdict.v1.ClusterLimits
+	81,  // 228: verdict.v1.Operator.GetSettings:output_type -> verdict.v1.ClusterSettings
+	83,  // 229: verdict.v1.Operator.ChangeSettings:output_type -> verdict.v1.ChangeSettingsResponse
+	85,  // 230: verdict.v1.Operator.ListAudit:output_type -> verdict.v1.ListAuditResponse
+	88,  // 231: verdict.v1.Operator.ListResources:output_type -> verdict.v1.ListResourcesResponse
+	106, // 232: verdict.v1.Cluster.GetVersion:output_type -> verdict.v1.NodeVersion
+	34,  // 233: verdict.v1.Cluster.ResolveUnchanged:output_type -> verdict.v1.TransactionStatus
+	119, // 234: verdict.v1.Cluster.Upgrade:output_type -> verdict.v1.UpgradeResponse
+	111, // 235: verdict.v1.Cluster.ChangeMembers:output_type -> verdict.v1.ChangeMembersResponse
+	117, // 236: verdict.v1.Databases.CheckDatabase:output_type -> verdict.v1.CheckDatabaseResponse
+	113, // 237: verdict.v1.XaBranches.ReportDoubt:output_type -> verdict.v1.ReportDoubtResponse
+	115, // 238: verdict.v1.Holds.Hold:output_type -> verdict.v1.HoldResponse
+	34,  // 239: verdict.v1.Sagas.Run:output_type -> verdict.v1.TransactionStatus
+	127, // 240: verdict.v1.Sagas.Find:output_type -> verdict.v1.SagaStatus
+	127, // 241: verdict.v1.Sagas.Signal:output_type -> verdict.v1.SagaStatus
+	131, // 242: verdict.v1.SagaLists.List:output_type -> verdict.v1.ListSagasResponse
+	34,  // 243: verdict.v1.WebSteps.RunSaga:output_type -> verdict.v1.TransactionStatus
+	136, // 244: verdict.v1.WebSteps.ListParked:output_type -> verdict.v1.ListParkedResponse
+	34,  // 245: verdict.v1.WebSteps.ForceRetry:output_type -> verdict.v1.TransactionStatus
+	95,  // 246: verdict.v1.Backups.Backup:output_type -> verdict.v1.BackupChunk
+	97,  // 247: verdict.v1.Backups.GetRestore:output_type -> verdict.v1.RestoreStatus
+	97,  // 248: verdict.v1.Backups.AdvanceRestore:output_type -> verdict.v1.RestoreStatus
+	101, // 249: verdict.v1.Backups.ListFrozen:output_type -> verdict.v1.ListFrozenResponse
+	97,  // 250: verdict.v1.Backups.Thaw:output_type -> verdict.v1.RestoreStatus
+	141, // 251: verdict.v1.BackupLog.ReadLog:output_type -> verdict.v1.LogBatch
+	143, // 252: verdict.v1.BackupLog.ReadSnapshot:output_type -> verdict.v1.SnapshotChunk
+	145, // 253: verdict.v1.Restores.Review:output_type -> verdict.v1.ReviewResponse
+	148, // 254: verdict.v1.Restores.ScanRecords:output_type -> verdict.v1.ScanRecordsResponse
+	97,  // 255: verdict.v1.Restores.Close:output_type -> verdict.v1.RestoreStatus
+	202, // [202:256] is the sub-list for method output_type
+	148, // [148:202] is the sub-list for method input_type
+	148, // [148:148] is the sub-list for extension type_name
+	148, // [148:148] is the sub-list for extension extendee
+	0,   // [0:148] is the sub-list for field type_name
 }
 
 func init() { file_verdict_v1_verdict_proto_init() }
@@ -11115,15 +11438,16 @@ func file_verdict_v1_verdict_proto_init() {
 		(*ResolveRequest_Branch)(nil),
 	}
 	file_verdict_v1_verdict_proto_msgTypes[64].OneofWrappers = []any{}
-	file_verdict_v1_verdict_proto_msgTypes[110].OneofWrappers = []any{}
-	file_verdict_v1_verdict_proto_msgTypes[116].OneofWrappers = []any{}
+	file_verdict_v1_verdict_proto_msgTypes[71].OneofWrappers = []any{}
+	file_verdict_v1_verdict_proto_msgTypes[111].OneofWrappers = []any{}
+	file_verdict_v1_verdict_proto_msgTypes[117].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_verdict_v1_verdict_proto_rawDesc), len(file_verdict_v1_verdict_proto_rawDesc)),
-			NumEnums:      14,
-			NumMessages:   139,
+			NumEnums:      15,
+			NumMessages:   140,
 			NumExtensions: 0,
 			NumServices:   16,
 		},

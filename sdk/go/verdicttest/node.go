@@ -30,10 +30,11 @@ type Node struct {
 	// Client ignores the environment.
 	Client *verdict.Client
 
-	t       testing.TB
-	folder  string
-	process *os.Process
-	exited  chan struct{}
+	t        testing.TB
+	folder   string
+	process  *os.Process
+	exited   chan struct{}
+	exitCode int
 }
 
 // Start runs VERDICT_BINARY, or `verdict` on the PATH, until the test ends. A failed test shows the node's log.
@@ -65,7 +66,7 @@ func Start(t testing.TB, resources map[string]string, config ...string) *Node {
 		n.write("node.toml", head+strings.Join(slices.Concat(lines, config), "\n"))
 		if n.launch() {
 			break
-		} else if attempt == portAttempts || !strings.Contains(n.Log(), "in use") {
+		} else if attempt == portAttempts || !n.mayHaveLostPort() {
 			t.Fatal("verdicttest: the node did not start")
 		}
 	}
@@ -87,6 +88,16 @@ func (n *Node) write(name, text string) {
 	n.check(os.WriteFile(filepath.Join(n.folder, name), []byte(text), 0o600))
 }
 
+// mayHaveLostPort reports whether the node has ended with the exit code for a taken port. An invalid configuration has another.
+func (n *Node) mayHaveLostPort() bool {
+	select {
+	case <-n.exited:
+		return n.exitCode == 1
+	default:
+		return false
+	}
+}
+
 // launch reports whether the node listens.
 func (n *Node) launch() bool {
 	binary := cmp.Or(os.Getenv("VERDICT_BINARY"), "verdict")
@@ -105,7 +116,7 @@ func (n *Node) launch() bool {
 	}
 	exited := make(chan struct{})
 	n.process, n.exited = command.Process, exited
-	go func() { command.Wait(); close(exited) }()
+	go func() { command.Wait(); n.exitCode = command.ProcessState.ExitCode(); close(exited) }()
 	for timeout := time.After(startTimeout); !strings.Contains(n.Log(), "listening"); {
 		select {
 		case <-exited:

@@ -50,6 +50,9 @@
           <include>mysql/table/verdict_branch.sql</include>
         </includes>
       </resource>
+      <resource>
+        <directory>${shared.resources}</directory>
+      </resource>
     </resources>
     <plugins>
       <plugin>

@@ -106,6 +106,19 @@
         </exclusion>
       </exclusions>
     </dependency>
+    <!-- Only to compile the customizers of its HTTP clients. -->
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-restclient</artifactId>
+      <version>${spring-boot4.version}</version>
+      <optional>true</optional>
+      <exclusions>
+        <exclusion>
+          <groupId>*</groupId>
+          <artifactId>*</artifactId>
+        </exclusion>
+      </exclusions>
+    </dependency>
     <!-- The compiler reads these annotations on the classes above. -->
     <dependency>
       <groupId>com.fasterxml.jackson.core</groupId>
@@ -160,6 +173,7 @@
           <classpathDependencyExcludes>
             <exclude>org.springframework.boot:spring-boot-actuator*</exclude>
             <exclude>org.springframework.boot:spring-boot-health</exclude>
+            <exclude>org.springframework.boot:spring-boot-restclient</exclude>
             <exclude>org.springframework:spring-web</exclude>
             <exclude>org.springframework.data:spring-data-redis</exclude>
             <exclude>org.springframework.data:spring-data-keyvalue</exclude>

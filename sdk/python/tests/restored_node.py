@@ -4,7 +4,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
+from error_details import trailers
 from verdict._rpc import _api
+
+FROZEN = trailers(code="INTERRUPTED", frozen=True)
+INTERRUPTED = trailers(code="INTERRUPTED")
 
 
 def time_of(xid):
@@ -12,7 +16,7 @@ def time_of(xid):
 
 
 class RestoredNode(grpc.GenericRpcHandler):
-    """It commits whatever is not frozen. `errors` are the texts with which the next calls fail."""
+    """It commits whatever is not frozen. `errors` are the trailers of the next failures, which all have one text."""
 
     def __init__(self, test):
         self.frozen_before = int(time.time() * 1000) + 290_000
@@ -26,10 +30,11 @@ class RestoredNode(grpc.GenericRpcHandler):
 
     def service(self, details):
         service, name = details.method.removeprefix("/verdict.v1.").split("/")
-        if service != "Transactions" and name != "ClusterStatus":
+        others = {"ClusterStatus": self.status, "CheckDatabase": lambda *_: reply()}
+        answer = self.answer if service == "Transactions" else others.get(name)
+        if answer is None:
             return None
         _, request, reply = _api.method(service, name)
-        answer = self.answer if service == "Transactions" else self.status
         return grpc.unary_unary_rpc_method_handler(answer, request.FromString, reply.SerializeToString)
 
     def status(self, _, context):
@@ -43,10 +48,10 @@ class RestoredNode(grpc.GenericRpcHandler):
         metadata = [("verdict-xid-date", self.header)]
         is_frozen = time_of(request.xid) - getattr(request, "time_limit_ms", 0) < self.frozen_before
         fails = self.errors or (is_frozen and request.DESCRIPTOR.name != "GetRequest")
-        if fails and not self.sends_headers_first:
-            context.set_trailing_metadata(metadata)
-        else:
+        if not fails or self.sends_headers_first:
             context.send_initial_metadata(metadata)
+            metadata = []
         if fails:
-            context.abort(grpc.StatusCode.UNAVAILABLE, self.errors.pop(0) if self.errors else "FROZEN: restored")
+            context.set_trailing_metadata(metadata + (self.errors.pop(0) if self.errors else FROZEN))
+            context.abort(grpc.StatusCode.UNAVAILABLE, "FROZEN: restored")
         return _api.message("TransactionStatus")(xid=request.xid, state="ENDED", outcome="COMMITTED")

@@ -124,10 +124,12 @@ class Awaiting(BranchTest, unittest.IsolatedAsyncioTestCase):
         async def app(_scope, _receive, send):
             self.client.enlist("seats", "")
             await send({"type": "http.response.start", "status": 200})
+            await send({"type": "http.response.body"})
 
         headers = self.client.transaction().call().headers()
-        with self.assertRaisesRegex(RuntimeError, "was not awaited"):
-            await AsgiMiddleware(app)({"type": "http", "headers": headers}, None, self.fail)
+        await AsgiMiddleware(app)({"type": "http", "headers": headers}, None, (sent := asyncio.Queue()).put)
+        self.assertEqual(sent.get_nowait()["status"], 409)
+        self.assertIn(b"was not awaited", sent.get_nowait()["body"])
 
 
 if __name__ == "__main__":

@@ -309,12 +309,14 @@ class Branches(BranchTest):
             self.assertEqual([self.pay(client, "bank").count("CheckDatabase") for _ in range(2)], [1, 0])
 
     def test_an_unchecked_database_warns_once_and_is_checked_again_later(self):
-        for answer in (failure("UNIMPLEMENTED"), lambda: _api.message("CheckDatabaseResponse")(unchecked="no agent")):
-            with self.node.client() as client, self.assertLogs("verdict") as logs:
-                with mock.patch.object(_database_check, "_RECHECK_SECONDS", 0):
-                    counts = [self.pay(client, "bank", answer).count("CheckDatabase")]
-                counts += [self.pay(client, "bank", answer).count("CheckDatabase") for _ in range(2)]
-            self.assertEqual((counts, len(logs.output)), ([1, 1, 0], 1))
+        def answer():
+            return _api.message("CheckDatabaseResponse")(unchecked="no agent")
+
+        with self.node.client() as client, self.assertLogs("verdict") as logs:
+            with mock.patch.object(_database_check, "_RECHECK_SECONDS", 0):
+                counts = [self.pay(client, "bank", answer).count("CheckDatabase")]
+            counts += [self.pay(client, "bank", answer).count("CheckDatabase") for _ in range(2)]
+        self.assertEqual((counts, len(logs.output)), ([1, 1, 0], 1))
 
     def test_nothing_is_prepared_without_an_answer_or_for_an_unknown_resource(self):
         with (

@@ -16,7 +16,7 @@ from unittest import mock
 
 import grpc
 import verdict
-from google.protobuf import any_pb2
+from error_details import trailers
 from servers import ROOT, Cluster, free_ports
 from verdict._rpc import _api
 
@@ -144,13 +144,9 @@ class Token(unittest.TestCase):
         server = grpc.server(futures.ThreadPoolExecutor(4))
         xid = uuid.uuid4().bytes
         status = _api.message("TransactionStatus")(xid=xid, state=6).SerializeToString()
-        detail = any_pb2.Any()
-        detail.Pack(_api.message("ErrorDetail")(code=16))
-        # The third field of google.rpc.Status.
-        trailer = ("grpc-status-details-bin", b"\x1a%c" % detail.ByteSize() + detail.SerializeToString())
 
         def refuse(context):
-            context.set_trailing_metadata((trailer,))
+            context.set_trailing_metadata(trailers(code="FORBIDDEN"))
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token has expired")
 
         full = reply(lambda context: context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many transactions"))

@@ -20,7 +20,7 @@ from servers import Cluster
 from starlette.applications import Starlette
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
-from verdict.context import AsgiMiddleware, GrpcInterceptor, TransactionContext, WsgiMiddleware, add_headers, current
+from verdict.context import AsgiMiddleware, GrpcInterceptor, GrpcServerInterceptor, TransactionContext, WsgiMiddleware, current, intercept
 from verdict.types import new_xid
 
 
@@ -154,32 +154,22 @@ class Services(unittest.TestCase):
         self.assertTrue(booking.decision)
 
     def test_outgoing_calls_of_httpx(self):
-        def reply(request):
-            return httpx.Response(200, text=request.headers.get("verdict-branch", "none"))
-
-        options = {"transport": httpx.MockTransport(reply), "event_hooks": {"request": [add_headers]}}
-        with httpx.Client(**options) as http:
+        app = WsgiMiddleware(lambda environ, start: start("200 OK", []) and [environ.get("HTTP_VERDICT_BRANCH", "none").encode()])
+        with intercept(httpx.Client(transport=httpx.WSGITransport(app)), optional=True) as http:
             self.assertEqual(http.get("http://shop").text, "none")
             with self.client.transaction() as transaction:
                 request = http.build_request("GET", "http://shop")
-                self.assertEqual([http.send(request).text, http.send(request).text], ["1", "1"], "repeated")
-                self.assertEqual(http.get("http://shop").text, "2")
+                self.assertEqual([http.send(request).text, http.send(request).text], ["1", "2"], "each send is a call")
                 self.assertEqual(http.get("http://shop", headers=transaction.call().headers()).text, "3", "kept")
+                copied = transaction.call().headers() | {"verdict-caller": "copied from a request"}
+                self.assertEqual(http.get("http://shop", headers=copied).text, "5", "replaced")
             self.assertEqual(http.get("http://shop").text, "none")
 
-        async def call():
-            async with httpx.AsyncClient(**options) as http, verdict.AsyncClient(self.cluster.addresses) as client:
-                async with client.transaction():
-                    self.assertEqual((await http.get("http://shop")).text, "1")
-
-        asyncio.run(call())
-
     def test_a_service_numbers_its_calls(self):
-        def reply(request):
-            return httpx.Response(200, text=request.headers["verdict-branch"])
+        bank = WsgiMiddleware(lambda environ, start: start("200 OK", []) and [environ["HTTP_VERDICT_BRANCH"].encode()])
 
         def app(_, start_response):
-            with httpx.Client(transport=httpx.MockTransport(reply), event_hooks={"request": [add_headers]}) as http:
+            with intercept(httpx.Client(transport=httpx.WSGITransport(bank))) as http:
                 start_response("200 OK", [])
                 return [f"{http.get('http://bank').text} {http.get('http://bank').text}".encode()]
 
@@ -192,7 +182,7 @@ class Services(unittest.TestCase):
         def reply(_, call):
             return dict(call.invocation_metadata()).get("verdict-branch", "none").encode()
 
-        server = grpc.server(futures.ThreadPoolExecutor(1))
+        server = grpc.server(futures.ThreadPoolExecutor(1), interceptors=[GrpcServerInterceptor(self.client)])
         encode = wrappers_pb2.StringValue.SerializeToString
         handler = grpc.method_handlers_generic_handler("Shop", {"Charge": grpc.unary_unary_rpc_method_handler(reply)})
         server.add_generic_rpc_handlers([handler])
@@ -201,22 +191,13 @@ class Services(unittest.TestCase):
         self.addCleanup(server.stop, None)
         message = wrappers_pb2.StringValue(value="alice")
         with grpc.insecure_channel(address) as channel:
-            charge = grpc.intercept_channel(channel, GrpcInterceptor()).unary_unary("/Shop/Charge", encode)
+            charge = grpc.intercept_channel(channel, GrpcInterceptor(optional=True)).unary_unary("/Shop/Charge", encode)
             self.assertEqual(charge(message), b"none")
             with self.client.transaction() as transaction:
-                self.assertEqual([charge(message), charge(message)], [b"1", b"1"], "repeated")
-                message.value = "bob"
-                self.assertEqual(charge(message), b"2", "changed")
-                self.assertEqual(charge(wrappers_pb2.StringValue(value="bob")), b"3", "another message")
-                self.assertEqual(charge(message, metadata=transaction.call().metadata()), b"4", "kept")
-
-        async def call():
-            async with verdict.AsyncClient(self.cluster.addresses) as client, client.transaction():
-                async with grpc.aio.insecure_channel(address, interceptors=[GrpcInterceptor()]) as channel:
-                    charge = channel.unary_unary("/Shop/Charge", encode)
-                    self.assertEqual([await charge(message), await charge(message)], [b"1", b"1"])
-
-        asyncio.run(call())
+                self.assertEqual([charge(message), charge(message)], [b"1", b"2"], "each send is a call")
+                self.assertEqual(charge(message, metadata=transaction.call().metadata()), b"3", "kept")
+            charge = grpc.intercept_channel(channel, GrpcInterceptor()).unary_unary("/Shop/Charge", encode)
+            self.assertRaises(verdict.NoTransaction, charge, message)
 
 
 if __name__ == "__main__":

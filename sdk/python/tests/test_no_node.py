@@ -89,6 +89,25 @@ class NoNode(unittest.TestCase):
             self.assertTrue(order.xid)
             self.assert_may_have_begun(order.commit)
 
+    def test_a_missing_service_ends_the_call_at_once(self) -> None:
+        statuses: list[grpc.StatusCode] = []
+
+        def fail(_: bytes, context: grpc.ServicerContext) -> None:
+            context.abort(statuses.pop(0), "")
+
+        methods = {"RunSaga": grpc.unary_unary_rpc_method_handler(fail)}
+        service = grpc.method_handlers_generic_handler("verdict.v1.Transactions", methods)
+        server = grpc.server(self.enterContext(ThreadPoolExecutor(1)), [service])
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        self.addCleanup(server.stop, None)
+        client = self.enterContext(verdict.Client([f"127.0.0.1:{port}"]))
+        # After an attempt without a reply, the saga may be running.
+        for earlier, expected in (([], verdict.Refused), ([grpc.StatusCode.UNAVAILABLE], verdict.Unknown)):
+            statuses[:] = [*earlier, grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.INTERNAL]
+            self.assertRaisesRegex(expected, "older than 0.1.5, or a proxy", run, saga(client, "order 1", "start"))
+            self.assertEqual(statuses, [grpc.StatusCode.INTERNAL])
+
     def test_a_cluster_that_starts_late(self):
         with (
             verdict.Client([self.address], deadline=0.4) as hasty,

@@ -16,7 +16,6 @@ import socket
 import subprocess
 import tempfile
 import threading
-import traceback
 import unittest
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -263,14 +262,6 @@ class Values(unittest.TestCase):
         for number in [kind(text) for kind in (float, Decimal) for text in ("nan", "inf", "-inf")]:
             for value in (number, {number: 1}, [{"a": (number,)}], {uuid.uuid4(): {number: 1}}, ["x" * 70_000, number]):
                 self.assertRaisesRegex(ValueError, "NaN and infinity", encode, value)
-
-    def test_the_error_for_a_decimal_reads_as_a_value_error(self):
-        with self.assertRaises(TypeError) as raised:
-            encode(Decimal("NaN"))
-        for error in (raised.exception, pickle.loads(pickle.dumps(raised.exception))):
-            self.assertIsInstance(error, TypeError)
-            self.assertRegex(traceback.format_exception_only(error)[0], "^ValueError: NaN")
-            self.assertRegex(repr(error), r"^ValueError\(")
 
     def test_no_number_is_rounded_and_no_bytes_raise(self):
         rng = random.Random(1)

@@ -258,8 +258,12 @@ class WithTls(unittest.TestCase):
             if role == "participant":
                 # As an editor on Windows saves them.
                 texts, files = [Path(file).read_text() for file in files], [f"{file}.bom" for file in files]
+                # A file that was joined from two has a mark in the middle.
+                texts[0] = f"{texts[1]}\ufeff{texts[0]}"
                 for file, text in zip(files, texts):
                     Path(file).write_text(text, encoding="utf-8-sig")
+                (utf16 := folder / "utf16.pem").write_text(texts[0], encoding="utf-16")
+                self.assertRaisesRegex(OSError, "utf16.pem is not UTF-8", verdict.Tls(str(utf16), "", "", server_name).read)
             client = verdict.Client(nodes, tls=verdict.Tls(*files, server_name), deadline=30)
             self.addCleanup(client.close)
             return client

@@ -15,17 +15,15 @@ import tempfile
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 from unittest import mock
 from wsgiref.simple_server import make_server
 
 import grpc
 import httpx
+import sqlalchemy
 import verdict
 from servers import BINARY, ROOT, Bank, execute, query, start_with_tls, wait_for
 from starlette.applications import Starlette
-from starlette.responses import Response
-from starlette.routing import Route
 from verdict.testing import Node
 
 README = (ROOT / "sdk/python/README.md").read_text()
@@ -43,7 +41,7 @@ class Readme(unittest.TestCase):
         cls.addClassCleanup(cls.server.stop)
         execute(cls.server.bank, "CREATE TABLE seats (seat text, held_by text, sold boolean)")
         execute(cls.server.bank, "INSERT INTO seats VALUES ('7'), ('8')")
-        cls.node = cls.enterClassContext(Node({"cinema": "stream", "payments": "stream"}, binary=BINARY))
+        cls.node = cls.enterClassContext(Node({"cinema": "stream", "payments": "stream", "bank": cls.server.bank}, binary=BINARY))
         cls.client = cls.enterClassContext(cls.node.client())
         cls.enterClassContext(mock.patch.dict(os.environ, VERDICT_NODES=cls.node.address))
 
@@ -64,50 +62,35 @@ class Readme(unittest.TestCase):
         self.assertEqual(service.wait(60), 0)
 
     def test_calls_to_other_services(self):
-        by_hand, hooks, called = [example("Calls to other services", number) for number in range(3)]
-        middlewares, handler = called.split("\n\n")
+        caller, service, handler = [example("Calls to other services", number) for number in range(3)]
         reserved, folder = [], self.enterContext(tempfile.TemporaryDirectory())
         table = verdict.BranchTable(f"{folder}/db", lambda _, branch: reserved.append(branch), *[lambda *_: None] * 2)
         self.addCleanup(table.close)
         self.enterContext(verdict.Participants(self.client, {"payments": table})).attach()
-
-        def payloads(order):
-            return {branch.number: branch.payload for branch in reserved if branch.xid == order.xid}
+        engine = sqlalchemy.create_engine("postgresql+psycopg:" + self.server.bank.partition(":")[2])
+        self.addCleanup(engine.dispose)
 
         def application(request, start_response):
             request["wsgi.input"].read(int(request["CONTENT_LENGTH"]))
+            with engine.begin() as db:
+                db.exec_driver_sql("UPDATE account SET balance = 70 WHERE id = 30")
             exec(handler, names)
             start_response("200 OK", [])
             return []
 
-        def reserve(item, call):
-            self.client.enlist("payments", item, context=verdict.TransactionContext.read(call.invocation_metadata()))
-            return b""
-
-        app = Starlette(routes=[Route("/", lambda _: exec(handler, names) or Response())])
-        names = {**globals(), "client": self.client, "app": app, "application": application, "item": b"a ticket"}
-        exec(middlewares, names)
+        names = {**globals(), "client": self.client, "app": Starlette(), "application": application, "engine": engine}
+        names["threads"] = self.enterContext(ThreadPoolExecutor(1))
+        exec(service, names)
         payments = self.enterContext(make_server("127.0.0.1", 0, names["application"]))
         threading.Thread(target=payments.serve_forever).start()
         self.addCleanup(payments.shutdown)
-        methods = {"Reserve": grpc.unary_unary_rpc_method_handler(reserve)}
-        shop = grpc.server(ThreadPoolExecutor(1), [grpc.method_handlers_generic_handler("Shop", methods)])
         self.enterContext(mock.patch.dict(os.environ, no_proxy="127.0.0.1"))
-        channel = self.enterContext(grpc.insecure_channel(f"127.0.0.1:{shop.add_insecure_port('127.0.0.1:0')}"))
-        shop.start()
-        self.addCleanup(shop.stop, None)
-        stub = SimpleNamespace(Reserve=channel.unary_unary("/Shop/Reserve"))
-        names.update(PAYMENTS=f"http://127.0.0.1:{payments.server_port}", channel=channel, stub=stub)
-        exec(by_hand, names)
-        self.assertEqual(payloads(names["order"]), {1: b"alice, 30.00", 2: b"a ticket"})
-
-        exec(hooks, names)
-        with names["http"] as http, self.client.atomic() as order:
-            http.post(names["PAYMENTS"]).raise_for_status()
-            names["channel"].unary_unary("/Shop/Reserve")(b"a bag")
-            asgi = httpx.AsyncClient(transport=httpx.ASGITransport(app), event_hooks=http.event_hooks)
-            asyncio.run(asgi.get("http://127.0.0.1/")).raise_for_status()
-        self.assertEqual(payloads(order), {1: b"alice, 30.00", 2: b"a bag", 3: b"alice, 30.00"})
+        channel = self.enterContext(grpc.insecure_channel(self.node.address))
+        names.update(PAYMENTS=f"http://127.0.0.1:{payments.server_port}", channel=channel)
+        exec(caller, names)
+        names["http"].close()
+        self.assertEqual([branch.payload for branch in reserved], [b"alice, 30.00"])
+        self.assertEqual(self.server.balances(30)[0], 70)
 
     def test_tls(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))

@@ -13,7 +13,7 @@ from unittest import mock
 
 import verdict
 from databases import MariaDb, Postgres, Sqlite, play
-from restored_node import RestoredNode, time_of
+from restored_node import FROZEN, INTERRUPTED, RestoredNode, time_of
 from servers import ROOT, free_ports
 from verdict._participant import _listing
 from verdict._rpc import _api
@@ -165,8 +165,14 @@ class Dating(unittest.TestCase):
 
     @with_both_clients
     def test_an_xid_from_after_the_loss_has_not_run_despite_a_silent_node(self, node, client):
-        node.header, node.errors = f"{node.frozen_before},{node.frozen_before + 60_000}", ["no reply"]
+        node.header, node.errors = f"{node.frozen_before},{node.frozen_before + 60_000}", [INTERRUPTED]
         self.assert_not_run((yield client.transaction().commit()))
+
+    @with_both_clients
+    def test_the_text_of_an_error_does_not_freeze_an_xid(self, node, client):
+        node.frozen_before, node.errors = 0, [INTERRUPTED]
+        self.assertTrue((yield client.transaction().commit()))
+        self.assertEqual(len(node.requests), 2)
 
     @with_both_clients
     def test_work_that_may_have_run_is_repeated(self, node, client):
@@ -178,7 +184,7 @@ class Dating(unittest.TestCase):
         yield begun.commit()
         not_frozen = client.transaction()
         for transaction in (lost, called, foreign, begun, not_frozen, unoffered):
-            node.errors = ["the leader was lost"] * (transaction is lost) + ["FROZEN"]
+            node.errors = [INTERRUPTED] * (transaction is lost) + [FROZEN]
             node.header = "" if transaction is unoffered else node.header
             self.assertTrue((yield transaction.commit()))
 

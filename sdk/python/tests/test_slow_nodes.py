@@ -11,6 +11,7 @@ from pathlib import Path
 
 import grpc
 import verdict
+from error_details import trailers
 from servers import BINARY, wait_for
 from verdict._rpc import _api
 from verdict.types import new_xid
@@ -24,8 +25,7 @@ def stay_silent(_, context):
 
 
 def refuse(context, leader=""):
-    detail = _api.message("ErrorDetail")(code="NOT_LEADER", leader_address=leader)
-    context.set_trailing_metadata([("grpc-status-details-bin", detail.SerializeToString())])
+    context.set_trailing_metadata(trailers(code="NOT_LEADER", leader_address=leader))
     context.abort(grpc.StatusCode.UNAVAILABLE, "this is no leader")
 
 

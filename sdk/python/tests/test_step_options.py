@@ -8,11 +8,9 @@ import contextlib
 import logging
 import time
 import unittest
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from unittest import mock
 
-import grpc
 import payments
 import verdict
 from databases import Sqlite
@@ -206,15 +204,6 @@ class WithANode(Base):
         self.assertTrue(saga.run().decision)
         bodies = [answer[0] for answer in provider.answers.values()]
         self.assertEqual(bodies[1:], [literal, *({"cents": 1, "charge": f"{saga.xid}/{step}"} for step in (1, 3))])
-
-    def test_an_older_node_refuses_references(self):
-        server = grpc.server(self.enterContext(ThreadPoolExecutor(1)))
-        port = server.add_insecure_port("127.0.0.1:0")
-        server.start()
-        self.addCleanup(server.stop, None)
-        saga = self.enterContext(verdict.Client([f"127.0.0.1:{port}"])).saga()
-        saga.step("pay", {}, references={})
-        self.assertRaisesRegex(verdict.Refused, "cluster version 6", saga.start)
 
 
 if __name__ == "__main__":

@@ -105,16 +105,16 @@ class Vectors(unittest.TestCase):
             self.assertEqual(found, (vector["next"], vector.get("refusal")), vector)
 
     def test_details(self):
-        def read(status, text, trailer):
-            found = _api.error_detail(grpc.StatusCode[status].value[0], text, [("grpc-status-details-bin", trailer)])
+        def read(trailer):
+            found = _api.error_detail([("grpc-status-details-bin", trailer)])
             return found and [found.code, found.leader_address, found.retry_after_ms]
 
         rng = random.Random(1)
         for vector in VECTORS["details"]:
-            self.assertEqual(read(vector["status"], vector["text"], bytes.fromhex(vector["trailer"])), vector.get("detail"), vector)
+            self.assertEqual(read(bytes.fromhex(vector["trailer"])), vector.get("detail"), vector)
         for _ in range(3000):
             trailer = b"\x08\x0e\x12\x02no\x1a" + bytes([rng.randrange(9)]) + rng.randbytes(rng.randrange(12))
-            self.assertIsNone(read("UNAVAILABLE", "no", trailer), trailer)
+            self.assertIsNone(read(trailer), trailer)
 
     def test_participant(self):
         branch = verdict.Branch(new_xid(), 1, "seats", b"", verdict.Stamp(b"", 1, 1, 0))

@@ -13,7 +13,7 @@ const client = new Client();
 
 /** Starts a service. A request's body is what its participant has to do when the caller commits. */
 async function startService(resource: string): Promise<{ url: string; stop: () => void }> {
-  const withTransaction = transactionMiddleware();
+  const withTransaction = transactionMiddleware(client);
   const listener: RequestListener = (request, response) =>
     withTransaction(request, response, async (error) => {
       const context = currentTransaction();

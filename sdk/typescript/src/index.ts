@@ -10,7 +10,10 @@ export type { Tls } from "./rpc/tls.js";
 export { Client } from "./client/client.js";
 export { Existing } from "./transaction/existing.js";
 export type { AtomicOptions, ListFilter, RetryOptions, Session } from "./client/client.js";
-export { InvalidContext, TransactionContext, currentTransaction, transactionFetch, transactionMiddleware } from "./services/context.js";
+export { InvalidContext, TransactionContext, currentTransaction } from "./services/context.js";
+export { transactionClientInterceptor, transactionServerInterceptor } from "./services/grpc.js";
+export { transactionFetch, transactionHook, transactionMiddleware } from "./services/http.js";
+export { CallFailed } from "./services/outgoing.js";
 export type { HeaderSource, TransactionScope } from "./services/context.js";
 export { HeuristicOutcome } from "./transaction/doubtful-ends.js";
 export type {
@@ -29,6 +32,7 @@ export type { MysqlPool, MysqlPoolConnection, PostgresPool } from "./db/lease.js
 export type { SagaMessage } from "./saga/message.js";
 export { MysqlResource } from "./db/resources/mysql.js";
 export type { MysqlSession } from "./db/resources/mysql.js";
+export { joinTransactions } from "./db/resources/orm-joining.js";
 export { DoNotRetry } from "./participant/parking.js";
 export { Participants } from "./participant/participant.js";
 export type * from "./participant/calls.js";

@@ -29,6 +29,10 @@ export interface TestNode {
 }
 
 const PORT_ATTEMPTS = 5;
+/** The exit code of a node whose port is taken. An invalid configuration has another. */
+const EXIT_FAILED = 1;
+
+class NodeFailed extends Error {}
 
 /** Starts a node, and returns when it accepts transactions. */
 export async function startNode(options: TestNodeOptions = {}): Promise<TestNode> {
@@ -37,7 +41,7 @@ export async function startNode(options: TestNodeOptions = {}): Promise<TestNode
       return await startAt(await freeAddress(), options);
     } catch (error) {
       // Another process may take the port before the node does.
-      if (attempt === PORT_ATTEMPTS || !/in use/.test(messageOf(error))) throw error;
+      if (attempt === PORT_ATTEMPTS || !(error instanceof NodeFailed)) throw error;
     }
   }
 }
@@ -56,7 +60,8 @@ async function startAt(address: string, options: TestNodeOptions): Promise<TestN
     await waitUntilServing([node], client);
   } catch (error) {
     await stop();
-    throw new Error(`cannot start a node with ${binary}: ${messageOf(error)}\n${node.log}`, { cause: error });
+    const Failure = node.child.exitCode === EXIT_FAILED ? NodeFailed : Error;
+    throw new Failure(`cannot start a node with ${binary}: ${messageOf(error)}\n${node.log}`, { cause: error });
   }
   return { address, client, log: () => node.log, stop };
 }

@@ -83,6 +83,18 @@ describe("without a cluster", { concurrency: true, timeout: 30_000 }, () => {
     await assert.rejects(order.commit(), isInDoubt);
   });
 
+  test("a missing service ends the call at once", async (t) => {
+    const { address, client } = await connect(t);
+    let statuses: grpc.status[] = [];
+    await serve(t, address, (_call, reply) => reply({ code: statuses.shift() }));
+    // After an attempt without a reply, the transaction may have committed.
+    for (const [name, earlier] of [["Refused", []], ["Unknown", [grpc.status.UNAVAILABLE]]] as const) {
+      statuses = [...earlier, grpc.status.UNIMPLEMENTED, grpc.status.INTERNAL];
+      await assert.rejects(client.transaction().commit(), { name, message: /older than 0.1.5, or a proxy/ });
+      assert.deepEqual(statuses, [grpc.status.INTERNAL]);
+    }
+  });
+
   test("a node that starts within the deadline gets the commit", async (t) => {
     const { address, client } = await connect(t, 20_000);
     const committing = client.atomic(() => undefined);

@@ -93,7 +93,7 @@ describe("outcomes", { timeout: 120_000 }, () => {
     const raw = ['{"id":9007199254740993}', "TKT-4711", '"\xff"'].map((text) => Buffer.from(text, "latin1"));
     const read = [{ id: 9007199254740993n }, raw[1], raw[2]];
     const status = await sagaOf(...raw.map(returning)).runOrThrow();
-    assert.deepEqual([[...status.results.values()], [...status.rawResults!.values()], status.resultsDropped], [read, raw, false]);
+    assert.deepEqual([[...status.results.values()], [...status.rawResults.values()], status.resultsDropped], [read, raw, false]);
     const second = ran.find(({ key }) => key === `${status.xid}/2`);
     assert.deepEqual([second?.results.get(1), second?.rawResults?.get(1)], [read[0], raw[0]]);
 

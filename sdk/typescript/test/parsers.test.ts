@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { Metadata, status } from "@grpc/grpc-js";
+import { Metadata } from "@grpc/grpc-js";
 import { errorDetail } from "#internal/rpc/api.js";
 import { parseJson, writeJson } from "#internal/core/json.js";
 import { findUnsafeSetting } from "#internal/db/mysql-server.js";
@@ -63,19 +63,19 @@ test("JSON is read as it was written", () => {
   }
 });
 
-test("the details of a node's error are read in both forms, and a proxy's are not", () => {
-  const read = (name: keyof typeof status, details: string, trailer: string) => {
+test("the details of a node's error are read, and a proxy's are not", () => {
+  const read = (trailer: string) => {
     const metadata = new Metadata();
     metadata.set("grpc-status-details-bin", Buffer.from(trailer, "hex"));
-    const found = errorDetail({ code: status[name], details, metadata });
+    const found = errorDetail({ metadata });
     return found && [found.code, found.leaderAddress, found.retryAfterMs];
   };
   for (const vector of JSON.parse(readFileSync("../vectors.json", "utf8")).details) {
-    assert.deepEqual(read(vector.status, vector.text, vector.trailer), vector.detail, vector.name);
+    assert.deepEqual(read(vector.trailer), vector.detail, vector.name);
   }
   for (let seed = 0; seed < 3000; seed++) {
     const trailer = `080e12026e6f1a0${seed % 9}${bytesOf(seed).toString("hex", 0, seed % 13)}`;
-    assert.equal(read("UNAVAILABLE", "no", trailer), undefined, trailer);
+    assert.equal(read(trailer), undefined, trailer);
   }
 });
 

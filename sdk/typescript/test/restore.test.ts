@@ -13,6 +13,7 @@ import pg from "pg";
 import { Aborted, BranchTable, Client, type Decision, ExternalStep, PostgresResource } from "verdict-client";
 import { bornMs, xidText } from "#internal/rpc/api.js";
 import { XidClock } from "#internal/rpc/dating.js";
+import { errorWith } from "./error-details.js";
 import { Servers, execute, freePort, waitFor } from "./servers.js";
 
 const api = loadFileDescriptorSetFromBuffer(readFileSync("verdict.binpb"), { enums: String });
@@ -37,25 +38,33 @@ interface Request {
   branches?: { vote: string; payload: Buffer }[];
 }
 
-/** The node commits whatever is not frozen. `errors` are the texts with which the next calls fail. */
+type NodeError = "interrupted" | "frozen";
+/** In ErrorDetail.Code. */
+const INTERRUPTED = 8;
+
+/** The node commits whatever is not frozen. The next calls fail with `errors`, which all have one text. */
 async function startNode(...otherNodes: string[]) {
   const frozenBefore = Date.now() + 290_000;
   const header = `${frozenBefore},${frozenBefore}`;
-  const node = { frozenBefore, header, sendsHeadersFirst: false, errors: [] as string[], requests: [] as Request[] };
+  const node = { frozenBefore, header, sendsHeadersFirst: false, errors: [] as NodeError[], requests: [] as Request[] };
   const answer: grpc.handleUnaryCall<Request, object> = (call, reply) => {
     const [{ xid }, metadata] = [call.request, new grpc.Metadata()];
     node.requests.push(call.request);
     metadata.set("verdict-xid-date", node.header);
-    const details = node.errors.shift() ?? (bornMs(xidText(xid)) < node.frozenBefore ? "FROZEN: restored" : "");
-    if (details && !node.sendsHeadersFirst) return reply({ code: grpc.status.UNAVAILABLE, details, metadata });
-    call.sendMetadata(metadata);
-    reply(details ? { code: grpc.status.UNAVAILABLE, details } : null, { xid, state: "ENDED", outcome: "COMMITTED" });
+    const failure = node.errors.shift() ?? (bornMs(xidText(xid)) < node.frozenBefore ? "frozen" : undefined);
+    if (!failure || node.sendsHeadersFirst) call.sendMetadata(metadata);
+    if (!failure) return reply(null, { xid, state: "ENDED", outcome: "COMMITTED" });
+    const error = errorWith(grpc.status.UNAVAILABLE, INTERRUPTED, "", { frozen: failure === "frozen" });
+    if (!node.sendsHeadersFirst) error.metadata?.merge(metadata);
+    reply({ ...error, details: "FROZEN: restored" });
   };
   const clusterStatus: grpc.handleUnaryCall<object, object> = (_call, reply) => reply(null, { cluster: Buffer.alloc(16, 7) });
   const server = new grpc.Server();
   const methods = { begin: answer, enlist: answer, commit: answer, rollback: answer, runSaga: answer };
   server.addService(api["verdict.v1.Transactions"] as grpc.ServiceDefinition, methods);
   server.addService(api["verdict.v1.Operator"] as grpc.ServiceDefinition, { clusterStatus });
+  const checkDatabase: grpc.handleUnaryCall<object, object> = (_call, reply) => reply(null, {});
+  server.addService(api["verdict.v1.Databases"] as grpc.ServiceDefinition, { checkDatabase });
   const port = await promisify(server.bindAsync.bind(server))("127.0.0.1:0", grpc.ServerCredentials.createInsecure());
   const client = new Client({ nodes: [...otherNodes, `127.0.0.1:${port}`] });
   closing.push(() => server.forceShutdown(), () => client.close());
@@ -150,8 +159,16 @@ test("a refused connection is no attempt", async ({ mock }) => {
 test("an xid from after the loss has not run despite a silent node", async () => {
   const { node, client } = await startNode();
   node.header = `${node.frozenBefore},${node.frozenBefore + 60_000}`;
-  node.errors = ["no reply"];
+  node.errors = ["interrupted"];
   assertNotRun(await client.transaction().commit());
+});
+
+test("the text of an error does not freeze an xid", async () => {
+  const { node, client } = await startNode();
+  node.frozenBefore = 0;
+  node.errors = ["interrupted"];
+  assert.ok((await client.transaction().commit()).committed);
+  assert.equal(node.requests.length, 2);
 });
 
 test("work that may have run is repeated", async () => {
@@ -162,7 +179,7 @@ test("work that may have run is repeated", async () => {
   called.callContext();
   await enlisted.enlist("seats", "");
   for (const transaction of [client.transaction(), lost, called, enlisted, unoffered]) {
-    node.errors = transaction === lost ? ["the leader was lost", "FROZEN"] : ["FROZEN"];
+    node.errors = transaction === lost ? ["interrupted", "frozen"] : ["frozen"];
     if (transaction === unoffered) node.header = "";
     assert.ok((await transaction.commit()).committed);
   }

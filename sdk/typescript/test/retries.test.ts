@@ -6,6 +6,7 @@ import { afterEach, test } from "node:test";
 import * as grpc from "@grpc/grpc-js";
 import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
 import { Client, Refused, Unknown } from "verdict-client";
+import { errorWith } from "./error-details.js";
 
 const api = loadFileDescriptorSetFromBuffer(readFileSync("verdict.binpb"), { enums: String });
 const closing: (() => void)[] = [];
@@ -42,16 +43,6 @@ function connect(nodes: string[], options = {}): Client {
   const client = new Client({ nodes, deadlineMs: 1000, ...options });
   closing.push(() => void client.close());
   return client;
-}
-
-/** An error with an ErrorDetail: its code, and its leader_address. */
-function errorWith(status: grpc.status, code: number, leader = ""): Partial<grpc.ServiceError> {
-  const field = (number: number, data: Buffer) => Buffer.concat([Buffer.from([(number << 3) | 2, data.length]), data]);
-  const detail = Buffer.concat([Buffer.from([1 << 3, code]), field(3, Buffer.from(leader))]);
-  const any = [field(1, Buffer.from("type.googleapis.com/verdict.v1.ErrorDetail")), field(2, detail)];
-  const metadata = new grpc.Metadata();
-  metadata.set("grpc-status-details-bin", field(3, Buffer.concat(any)));
-  return { code: status, details: "the test says so", metadata };
 }
 
 const XID = new Client({ nodes: ["127.0.0.1:1"] }).transaction().xid;

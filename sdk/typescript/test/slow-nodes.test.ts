@@ -8,6 +8,7 @@ import { promisify } from "node:util";
 import * as grpc from "@grpc/grpc-js";
 import { Client, Participants } from "verdict-client";
 import { service } from "#internal/rpc/api.js";
+import { errorWith } from "./error-details.js";
 import { waitFor } from "./servers.js";
 
 const SLOW_MS = 2500;
@@ -38,12 +39,7 @@ function connect(t: TestContext, node: string, deadlineMs = 40_000): Client {
   return client;
 }
 
-/** An error with a bare ErrorDetail. */
-function notLeader(leader = ""): Partial<grpc.ServiceError> {
-  const metadata = new grpc.Metadata();
-  metadata.set("grpc-status-details-bin", Buffer.from([1 << 3, 1, (3 << 3) | 2, leader.length, ...Buffer.from(leader)]));
-  return { code: grpc.status.UNAVAILABLE, details: "this is no leader", metadata };
-}
+const notLeader = (leader = "") => ({ ...errorWith(grpc.status.UNAVAILABLE, 1, leader), details: "this is no leader" });
 
 /** Attaches through a follower. Returns the times of its redirects. */
 async function attach(t: TestContext, delayMs: number, atLeader: (stream: Stream) => unknown): Promise<number[]> {

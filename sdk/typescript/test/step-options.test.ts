@@ -6,7 +6,6 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import { type TestContext, after, test } from "node:test";
-import * as grpc from "@grpc/grpc-js";
 import Database from "better-sqlite3";
 import { Client, DoNotRetry, type ExternalOptions, ExternalStep, Participants } from "verdict-client";
 import { startNode } from "verdict-client/testing";
@@ -172,14 +171,4 @@ void test("with a node, references fill in payloads", async (t) => {
   saga.retriable("pay", {}, { references: { charge: "3/id" } });
   await saga.runOrThrow();
   assert.deepEqual(bodies, [{}, literal, { charge: 1 }, { charge: 3 }]);
-});
-
-void test("an older node refuses references", async (t) => {
-  const [server, plain] = [new grpc.Server(), grpc.ServerCredentials.createInsecure()];
-  const port = await new Promise<number>((resolve) => server.bindAsync("127.0.0.1:0", plain, (_error, bound) => resolve(bound)));
-  const client = new Client({ nodes: [`127.0.0.1:${port}`] });
-  t.after(() => client.close().finally(() => server.forceShutdown()));
-  const saga = client.saga();
-  saga.step("pay", {}, { references: {} });
-  await assert.rejects(saga.start(), { name: "Refused", message: /cluster version 6/ });
 });

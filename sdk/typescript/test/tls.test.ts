@@ -28,7 +28,11 @@ test("a client and a participant with certificates are served", async (context) 
     writeFileSync(`${folder}/${file}.bom`, `\uFEFF${readFileSync(`${folder}/${file}`, "utf8")}`);
     return `${folder}/${file}.bom`;
   };
-  const files = (name: string) => ({ ca: marked("ca.pem"), cert: marked(`${name}.pem`), key: marked(`${name}.key`) });
+  const joined = `${folder}/joined.pem`;
+  writeFileSync(joined, Buffer.concat([readFileSync(marked("rooms.pem")), readFileSync(marked("ca.pem"))]));
+  writeFileSync(`${folder}/utf16.pem`, readFileSync(joined, "utf8"), "utf16le");
+  assert.throws(() => new Client({ nodes, tls: { ca: `${folder}/utf16.pem`, serverName: "nodes.shop" } }), /utf16.pem is not UTF-8/);
+  const files = (name: string) => ({ ca: joined, cert: marked(`${name}.pem`), key: marked(`${name}.key`) });
   const client = new Client({ nodes, tls: { ...files("checkout"), serverName: "nodes.shop" }, deadlineMs: 30_000 });
   const participants = new Participants(client, { rooms: careless });
   context.after(async () => {

@@ -7,7 +7,8 @@ pub async fn commit_and_wait(cluster: &Verdict, transaction: &Transaction) -> Re
     loop {
         let result = transaction.commit().await;
         // A frozen transaction shows as VOTING until an admin thaws it.
-        if !matches!(&result, Err(CallError::Unknown { last, .. }) if !last.message().contains("FROZEN")) {
+        let is_unanswered = matches!(result, Err(CallError::Unknown { .. }));
+        if !is_unanswered || result.as_ref().is_err_and(CallError::is_frozen) {
             return result;
         }
         match cluster.get(transaction.xid()).await {

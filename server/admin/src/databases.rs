@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use verdict_engine::DatabaseProblem;
+use verdict_client::ErrorKind;
 use verdict_support::format::format_duration;
 
 use super::{
@@ -32,32 +32,31 @@ fn find_losses(losses: &DatabaseView) -> Finding {
 fn find_problem(resource: &ResourceView, has_losses: bool) -> Option<Finding> {
     let name = &resource.resource;
     let error = resource.error.as_deref()?;
-    let problem = DatabaseProblem::parse(error)?;
+    let identity = &resource.unconfirmed_identity;
     let waits_for_admin = resource.prepared.iter().any(|it| it.outcome.is_none() && it.held_ms >= PREPARED_LONG_MS);
-    let is_urgent = waits_for_admin || !matches!(problem, DatabaseProblem::Unconfirmed(_));
-    let advice = match problem {
-        DatabaseProblem::NoConnectionString => format!(
+    let is_urgent = waits_for_admin || resource.error_kind != ErrorKind::UnconfirmedIdentity;
+    let advice = match resource.error_kind {
+        ErrorKind::NoConnectionString => format!(
             "branches of a dead application would keep their locks: add {name} to [resources] and [databases] in the \
              configuration of each node, and restart the nodes one by one"
         ),
-        DatabaseProblem::Unconfirmed(identity) if has_losses => {
+        ErrorKind::UnconfirmedIdentity if has_losses => {
             format!("work goes on. After the repair, run `verdict resource confirm {name} {identity}`")
         }
-        DatabaseProblem::Unconfirmed(identity) if resource.prepared.iter().any(PreparedView::awaits_confirmation) => {
+        ErrorKind::UnconfirmedIdentity if resource.prepared.iter().any(PreparedView::awaits_confirmation) => {
             format!(
                 "work goes on, but `verdict resource losses {name}` shows branches without an outcome, which keep their locks. \
              Commit by hand those that have committed elsewhere. To roll back the others, run `verdict resource confirm {name} {identity}`"
             )
         }
-        DatabaseProblem::Unconfirmed(identity) => format!(
+        ErrorKind::UnconfirmedIdentity => format!(
             "work goes on, but branches of expired transactions would keep their locks. If it is the right server and has \
              lost no commits, run `verdict resource confirm {name} {identity}`"
         ),
-        DatabaseProblem::Unreachable(cause) if cause.contains("verdict_branches") && cause.contains("1142") => {
-            "`verdict schema mariadb transactions --grant USER` prints the table and its privileges: run that SQL as the \
-             database's administrator".to_owned()
+        ErrorKind::Unreadable => {
+            format!("make it reachable: `verdict resource check {name} --config FILE` on a node tests the connection")
         }
-        _ => format!("make it reachable: `verdict resource check {name} --config FILE` on a node tests the connection"),
+        _ => return None,
     };
     let page = if has_losses { "/losses" } else { "/cluster" }.to_owned();
     Some(Finding { is_urgent, what: format!("{name}: {error}"), advice, page })

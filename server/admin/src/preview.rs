@@ -9,7 +9,7 @@ use verdict_client::{
     BranchNumber, BranchStatus, CallError, ListQuery, OperatorNote, Outcome, RefusalCode, Resolution, ResourceName,
     Settlement, State, TransactionStatus, Verdict, Vote, Xid,
 };
-use verdict_protocol::{ClusterVersion, Fingerprint};
+use verdict_protocol::Fingerprint;
 
 /// Transactions in one request of a list.
 const PAGE: u32 = 1_000;
@@ -50,8 +50,8 @@ fn fingerprint_number(status: &TransactionStatus) -> u64 {
     Fingerprint::new(status.state, status.decision.as_ref().map(|it| it.outcome), branches).into()
 }
 
-/// Carries out an operator's decision, unless the transaction has left the `state` of a preview. From cluster version 5 on,
-/// the ledger compares it again as it decides.
+/// Carries out an operator's decision, unless the transaction has left the `state` of a preview. The ledger
+/// compares it again as it decides.
 pub async fn decide(
     cluster: &Verdict,
     xid: Xid,
@@ -66,9 +66,7 @@ pub async fn decide(
             let text = "the transaction has changed since the preview: look at it again, then decide".to_owned();
             return Err(CallError::Refused { code: RefusalCode::Outdated, text });
         }
-        if cluster.node_version().await?.cluster_version.is_none_or(|version| version >= ClusterVersion::V5.number()) {
-            return cluster.resolve_unchanged(xid, resolution, note, force, fingerprint_number(&status)).await;
-        }
+        return cluster.resolve_unchanged(xid, resolution, note, force, fingerprint_number(&status)).await;
     }
     cluster.resolve(xid, resolution, note, force).await
 }
@@ -294,6 +292,7 @@ mod tests {
             reason: None,
             settlement: None,
             last_error: String::new(),
+            error_kind: Default::default(),
             failed_attempts: 0,
             next_attempt: Duration::ZERO,
             kind: StepKind::Step,
@@ -305,6 +304,7 @@ mod tests {
     fn status(state: State, outcome: Option<Outcome>) -> TransactionStatus {
         let xid = Xid::new(LogTime::from_millis(1), 0, 7);
         TransactionStatus {
+            is_frozen: false,
             xid,
             state,
             decision: outcome.map(|outcome| Decision { xid, outcome, reason: None, log_index: 5 }),

@@ -8,12 +8,9 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync;
-use verdict_client::{Caller, Clock as _, Role, SystemClock, Verdict};
-use verdict_engine::{
-    DatabaseProblem,
-    internal::{NEEDS_ANSWER, NOT_IN_REFUSE, NOT_IN_UNDONE, is_recent_late_doubt},
-};
+use verdict_client::{Caller, Clock as _, ErrorKind, Role, SystemClock, Verdict};
 use verdict_proto::v1::{ListLossesRequest, ListParkedRequest, NodeFinding, ResourceProblems, node_finding::Severity};
+use verdict_protocol::ClusterVersion;
 use verdict_support::format::{format_count, format_duration};
 
 use super::{
@@ -37,7 +34,6 @@ const WAITS_LONG_MS: u64 = 5_000;
 const DAMAGE_ADVICE: &str = "its log names them. If no running node has a whole copy, put back the files from a copy of any \
     data folder, or restore a backup";
 pub(crate) const PANIC_ADVICE: &str = "this is a bug in Verdict: report it with the message in that log";
-const AUDIT_RECORDS: u32 = 100;
 pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 #[derive(Debug)]
@@ -51,8 +47,6 @@ pub struct Summary {
     pub limits: Option<LimitsView>,
     /// None unless the cluster was restored from a backup.
     restore: Option<RestoreView>,
-    /// Branches that were presumed done before an XA error arrived, among the latest audit records.
-    late_hazards: Vec<String>,
     step_problems: Vec<ResourceProblems>,
     of_nodes: Vec<NodeFinding>,
 }
@@ -71,8 +65,8 @@ pub struct Finding {
 impl Summary {
     pub async fn fetch(target: &Target, cluster: &Verdict) -> Result<Self, ClientError> {
         let status = cluster::status(target).await?;
-        // Nodes of version 1 know only the call for the status.
-        if !status.serving || status.cluster_version == Some(1) {
+        // Older nodes lack some of the calls below.
+        if !status.serving || status.is_unconverted() {
             return Ok(Self {
                 status,
                 resources: Vec::new(),
@@ -80,33 +74,25 @@ impl Summary {
                 losses: LossesView::default(),
                 limits: None,
                 restore: None,
-                late_hazards: Vec::new(),
                 step_problems: Vec::new(),
                 of_nodes: Vec::new(),
             });
         }
-        let (resources, limits, audit, of_nodes, locks, losses) = tokio::join!(
+        let (resources, limits, of_nodes, locks, losses) = tokio::join!(
             cluster.list_resources(),
             cluster.limits(),
-            cluster.audit(AUDIT_RECORDS, None),
             cluster.list_findings(),
             cluster.list_lock_waits(),
             cluster.list_losses(ListLossesRequest::default())
         );
-        let late = audit?.records.into_iter().filter(|record| is_recent_late_doubt(record, SystemClock.now()));
-        let late_hazards = late.map(|record| record.action).collect();
         let resources = resources?.into_iter().map(resource_view).collect();
         let restore = if status.incarnation > 1 { Some(cluster.restore_status().await?.into()) } else { None };
-        let step_problems = match status.cluster_version {
-            Some(6..) => cluster.list_parked(ListParkedRequest::default()).await?.resources,
-            _ => Vec::new(),
-        };
+        let step_problems = cluster.list_parked(ListParkedRequest::default()).await?.resources;
         Ok(Self {
             status,
             resources,
             limits: Some(limits::view(limits?)),
             restore,
-            late_hazards,
             step_problems,
             of_nodes: of_nodes?,
             locks: locks::view(locks?),
@@ -122,15 +108,10 @@ impl Summary {
     /// Resources that transactions have waited for, longer than a commit takes.
     pub fn blocked(&self) -> impl Iterator<Item = &ResourceView> {
         // An identity that waits for its confirmation delays no transaction.
-        let is_failing = |error: &str| !matches!(DatabaseProblem::parse(error), Some(DatabaseProblem::Unconfirmed(_)));
-        let is_blocked = move |it: &&ResourceView| {
-            it.unsettled > 0 && (it.error.as_deref().is_some_and(is_failing) || it.oldest_ms > WAITS_LONG_MS)
-        };
+        let is_failing = |it: &ResourceView| it.error.is_some() && it.error_kind != ErrorKind::UnconfirmedIdentity;
+        let is_blocked = move |it: &&ResourceView| it.unsettled > 0 && (is_failing(it) || it.oldest_ms > WAITS_LONG_MS);
         // A step may take minutes.
-        let is_working = |it: &&ResourceView| {
-            it.oldest_ms < 600_000
-                && it.error.as_ref().is_some_and(|error| error.starts_with(verdict_engine::STILL_RUNNING))
-        };
+        let is_working = |it: &&ResourceView| it.oldest_ms < 600_000 && it.error_kind == ErrorKind::StillRunning;
         self.resources.iter().filter(move |it| is_blocked(it) && !is_working(it))
     }
 
@@ -148,6 +129,11 @@ impl Summary {
         let mut add = |is_urgent, page: &str, what: String, advice: &str| {
             findings.push(Finding { is_urgent, what, advice: advice.to_owned(), page: page.to_owned() });
         };
+        if let Some(version) = status.cluster_version.filter(|_| status.is_unconverted()) {
+            let what = format!("the cluster has version {version}, which this release does not serve");
+            add(true, "/cluster", what, status.advise_on_conversion());
+            return findings;
+        }
         if let Some(problem) = &status.problem {
             let advice =
                 "start the missing nodes. If a majority has lost its data, restore the cluster: see docs/backup.md";
@@ -170,10 +156,6 @@ impl Summary {
                  `verdict tx forget`"
             };
             add(true, "/transactions?heuristic=true", what, advice);
-        }
-        for hazard in &self.late_hazards {
-            let advice = "look for the branch's work in its resource, and repair the data; this shows for 24 hours";
-            add(true, "/audit", hazard.clone(), advice);
         }
         for ResourceProblems { resource, parked, reason, searches_payloads, undo_problem } in &self.step_problems {
             let page = format!("/sagas?resource={resource}");
@@ -201,7 +183,7 @@ impl Summary {
             let error = resource.error.as_deref().unwrap_or("no answer yet");
             let age = format_duration(Duration::from_millis(resource.oldest_ms));
             let what = format!("{name}: transactions wait, the oldest for {age}: {error}");
-            add(false, &format!("/in-doubt/{name}"), what, &advise_on_failing_calls(name, error));
+            add(false, &format!("/in-doubt/{name}"), what, &advise_on_failing_calls(name, resource.error_kind));
         }
         for node in status.nodes.iter().filter(|node| !["up", cluster::UNREACHABLE].contains(&node.state)) {
             let what = format!("node {} at {} is {}", node.node, node.address, node.state);
@@ -226,11 +208,20 @@ impl Summary {
         for found in self.of_nodes.iter().filter(|found| found.severity() != Severity::Note) {
             add(found.severity() == Severity::Error, "/cluster", found.problem.clone(), &found.advice);
         }
-        let highest = status.nodes.iter().filter_map(|node| node.highest_version).max();
+        // An older node does not report all that this program looks for, so "no problems" could be wrong.
+        let highest = status
+            .nodes
+            .iter()
+            .filter_map(|node| node.highest_version)
+            .max()
+            .max(Some(ClusterVersion::HIGHEST.number()));
         for node in status.nodes.iter().filter(|node| node.highest_version.is_some() && node.highest_version < highest)
         {
-            let what =
-                format!("node {} runs an older program than other nodes: {}", node.node, node.describe_program());
+            let what = format!(
+                "node {} runs an older program, so some checks are missing: {}",
+                node.node,
+                node.describe_program()
+            );
             add(false, "/cluster", what, "restart it with the new program: see docs/upgrading.md");
         }
         findings.extend(super::capacity::findings(&status.nodes, self.limits.as_ref()));
@@ -241,25 +232,27 @@ impl Summary {
     }
 }
 
-fn advise_on_failing_calls(resource: &str, error: &str) -> String {
+fn advise_on_failing_calls(resource: &str, kind: ErrorKind) -> String {
     let list =
         |key| format!("list it under `{key}` in [web.{resource}], and send each node SIGHUP or restart `verdict dev`");
-    let has_status = |status: u16| error.contains(&format!(" answered with status {status}"));
-    if error.contains(NOT_IN_REFUSE) {
-        format!("if this status means that the service refuses the step, {}", list("refuse"))
-    } else if error.contains(NOT_IN_UNDONE) {
-        format!("if this status means that the step is undone already, {}", list("undone"))
-    } else if has_status(401) || has_status(429) {
-        let cure = if has_status(401) { "renew the credentials" } else { "raise the service's rate limit, or wait" };
+    let not_processed = |cure| {
         format!(
             "{cure}. With this status under `not_processed` in [web.{resource}], new sagas can abort without the service"
         )
-    } else if error.contains(NEEDS_ANSWER) {
-        "the step may have run, so it is repeated until it answers: repair the service, or check it by hand and run \
-         `verdict tx resolve`"
-            .to_owned()
-    } else {
-        "it is called again until it succeeds: repair the participant, or make it reachable".to_owned()
+    };
+    match kind {
+        ErrorKind::UnlistedRefusal => {
+            format!("if this status means that the service refuses the step, {}", list("refuse"))
+        }
+        ErrorKind::UnlistedUndo => format!("if this status means that the step is undone already, {}", list("undone")),
+        ErrorKind::Unauthorized => not_processed("renew the credentials"),
+        ErrorKind::RateLimited => not_processed("raise the service's rate limit, or wait"),
+        ErrorKind::NeedsAnswer => {
+            "the step may have run, so it is repeated until it answers: repair the service, or check it by hand \
+            and run `verdict tx resolve`"
+                .to_owned()
+        }
+        _ => "it is called again until it succeeds: repair the participant, or make it reachable".to_owned(),
     }
 }
 

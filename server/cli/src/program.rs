@@ -21,11 +21,14 @@
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{
+    ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
+    error::{ContextKind, ContextValue},
+};
 use clap_complete::Shell;
 #[cfg(feature = "demo")]
 use verdict_demo as demo;
-use verdict_support::{deprecated::translate_arguments, escape::printable_json, output::Format, runtime, stderr};
+use verdict_support::{escape::printable_json, output::Format, runtime, stderr};
 
 use crate::{failure::Failure, help::group_commands};
 
@@ -40,7 +43,7 @@ Exit codes:
 
 /// Verdict commits a transaction in several databases and services, or in none of them.
 #[derive(Debug, Parser)]
-#[command(name = "verdict", version = verdict_engine::PROGRAM, after_help = EXIT_CODES, disable_help_subcommand = true)]
+#[command(name = "verdict", version = verdict_node::PROGRAM, after_help = EXIT_CODES, disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -134,10 +137,26 @@ enum ParticipantCommand {
     Book(demo::Application),
 }
 
+/// Adds a tip to the refusal of a flag that earlier releases had.
+fn name_replacement(mut error: clap::Error) -> clap::Error {
+    let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg) else { return error };
+    let command: Vec<_> = std::env::args_os().skip(1).take(2).collect();
+    let tip = match command.first().and_then(|word| word.to_str()) {
+        Some("participant") if command.last().is_some_and(|word| word.as_encoded_bytes().starts_with(b"--")) => {
+            "write `verdict participant run` before the flags"
+        }
+        Some("tx") if flag == "--xid" => "write the xid without the flag, as in `verdict tx watch XID`",
+        _ => return error,
+    };
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
+}
+
 pub fn main() -> ExitCode {
     let _stderr = stderr::MainGuard::install();
     verdict_engine::internal::panics::start_counting();
-    let arguments = group_commands(Cli::command()).get_matches_from(translate_arguments(std::env::args_os().collect()));
+    let arguments =
+        group_commands(Cli::command()).try_get_matches().unwrap_or_else(|error| name_replacement(error).exit());
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     match run(cli.command) {
         Ok(code) => code,

@@ -101,8 +101,8 @@ fn quote_account(text: &str) -> Result<String, &'static str> {
 }
 
 fn grant(table: &str, account: &str) -> String {
-    let update = if table == "verdict_branches" { "" } else { " UPDATE," };
-    format!("GRANT SELECT, INSERT,{update} DELETE ON {table} TO {account};\n")
+    let update = if table == "verdict_branches" { "UPDATE (connection_id)" } else { "UPDATE" };
+    format!("GRANT SELECT, INSERT, {update}, DELETE ON {table} TO {account};\n")
 }
 
 /// No string in these files has `--` or `;`.

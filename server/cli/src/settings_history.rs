@@ -5,7 +5,8 @@ use std::{ops::RangeInclusive, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use verdict_admin::connect::ClientError;
-use verdict_client::{AuditRecord, Clock as _, SystemClock, Verdict};
+use verdict_client::{AuditRecord, Clock as _, SystemClock, Verdict, wire::FromWire as _};
+use verdict_proto::v1::ListAuditRequest;
 use verdict_support::{
     format::format_duration,
     output::{new_table, print, wrap_columns_after},
@@ -79,9 +80,20 @@ async fn read_versions(
     let mut views = Vec::new();
     let mut before = versions.end().checked_add(1);
     loop {
-        let page = cluster.audit(PAGE, before).await?;
+        let page = cluster.list_audit(ListAuditRequest { limit: PAGE, before_index: before.unwrap_or(0) }).await?;
         before = page.records.last().map(|record| record.index);
-        views.extend(page.records.into_iter().filter(|record| versions.contains(&record.index)).filter_map(view));
+        for record in page.records.into_iter().filter(|record| versions.contains(&record.index)) {
+            let too_old = || {
+                ClientError::Settings(
+                    "the leader runs a release before 0.2.0: use the command of that release".to_owned(),
+                )
+            };
+            if record.changes_settings.ok_or_else(too_old)? {
+                views.push(view(
+                    AuditRecord::from_wire(record).map_err(|error| ClientError::Settings(error.to_string()))?,
+                ));
+            }
+        }
         if !page.more || views.len() >= limit || before.is_none_or(|index| index <= *versions.start()) {
             views.truncate(limit);
             return Ok(views);
@@ -89,11 +101,10 @@ async fn read_versions(
     }
 }
 
-/// A change of the settings begins with a key and a colon, other actions with a verb. Changes of hashes are not listed.
-fn view(AuditRecord { index, at, note, action }: AuditRecord) -> Option<VersionView> {
+/// The text of a change does not list hashes.
+fn view(AuditRecord { index, at, note, action }: AuditRecord) -> VersionView {
     let changes = if action.is_empty() { "tokens: a hash is replaced".to_owned() } else { action };
-    let is_change = changes.split(' ').next().is_some_and(|word| word.contains([':', '.']));
-    is_change.then(|| VersionView { version: index, at_ms: at.as_millis(), who: note.who, why: note.why, changes })
+    VersionView { version: index, at_ms: at.as_millis(), who: note.who, why: note.why, changes }
 }
 
 fn text(views: &[VersionView]) -> String {

@@ -40,7 +40,7 @@ pub(super) fn read(path: Option<&Path>) -> Result<Vec<Line>, BookingsError> {
     match path {
         None => parse("examples/bookings.csv", DEFAULT),
         Some(path) => {
-            let text = std::fs::read_to_string(path)
+            let text = verdict_types::read_text(path)
                 .map_err(|source| BookingsError::Read { path: path.to_owned(), source })?;
             parse(&path.display().to_string(), &text)
         }
@@ -49,7 +49,6 @@ pub(super) fn read(path: Option<&Path>) -> Result<Vec<Line>, BookingsError> {
 
 fn parse(file: &str, text: &str) -> Result<Vec<Line>, BookingsError> {
     let csv_error = |source| BookingsError::Csv { file: file.to_owned(), source };
-    let text = text.trim_start_matches('\u{feff}');
     // Spreadsheets choose the separator by the user's country.
     let delimiter = text.bytes().find(|byte| b",;\t".contains(byte)).unwrap_or(b',');
     let mut reader = csv::ReaderBuilder::new().delimiter(delimiter).trim(csv::Trim::All).from_reader(text.as_bytes());
@@ -112,7 +111,7 @@ mod tests {
         let parsed = |text: &str| format!("{:?}", parse("b.csv", text).unwrap());
         let plain = parsed("order_id,customer,trip,seats,price_cents\nA,\"b,c\",d,1,2\n");
         for separator in [",", ";", "\t"] {
-            let saved = "\u{feff}Order_ID|CUSTOMER|Trip|seats|price_cents\nA|\"b,c\"|d|1|2\n";
+            let saved = "Order_ID|CUSTOMER|Trip|seats|price_cents\nA|\"b,c\"|d|1|2\n";
             assert_eq!(parsed(&saved.replace('|', separator)), plain);
         }
     }

@@ -113,7 +113,7 @@ impl Dev {
             eprintln!(
                 "verdict: {name} has prepared branches, which keep their locks until this cluster runs again. \
                  To end them, repeat this command with --data {}",
-                quote_for_shell(folder.keep().display().to_string())
+                shlex::try_quote(&folder.keep().to_string_lossy()).unwrap_or_default()
             );
         }
         Ok(ExitCode::SUCCESS)
@@ -227,7 +227,8 @@ async fn press(key: char, processes: &mut Processes, nodes: &mut [NodeState; 3])
 
 fn introduction(processes: &Processes, console: u16, has_keyboard: bool) -> String {
     // As the user called it, so that the commands work as printed.
-    let verdict = std::env::args().next().map_or_else(|| "verdict".to_owned(), quote_for_shell);
+    let program = std::env::args().next().unwrap_or_else(|| "verdict".to_owned());
+    let verdict = shlex::try_quote(&program).unwrap_or_default();
     let place = |kind| if processes.runs(kind) { processes.resource(kind).1.to_string() } else { "(yours)".to_owned() };
     let participants = Kind::ALL.map(|kind| format!("{} {}", kind.name(), place(kind))).join(", ");
     let bookings = if Kind::ALL.into_iter().all(|kind| processes.runs(kind)) {
@@ -254,21 +255,4 @@ Run the first line in another terminal, then try:
   {verdict} tx history",
         processes.nodes().join(","),
     )
-}
-
-fn quote_for_shell(word: String) -> String {
-    let is_plain = word.chars().all(|char| char.is_alphanumeric() || "/._-+".contains(char));
-    if is_plain { word } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_shell_reads_the_printed_path_as_one_word() {
-        for path in ["target/debug/verdict", "/My Projects/verdict", "/it's/$HOME/*"] {
-            let command = format!("printf %s {}", super::quote_for_shell(path.to_owned()));
-            let output = std::process::Command::new("sh").args(["-c", &command]).output().expect("there is a shell");
-            assert_eq!(output.stdout, path.as_bytes());
-        }
-    }
 }

@@ -10,7 +10,7 @@ use verdict_support::{escape::printable, runtime, stderr};
 
 /// Book bus tickets on a local cluster while its processes are killed, then audit the databases.
 #[derive(Debug, Parser)]
-#[command(name = "verdict-demo", version = verdict_engine::PROGRAM, args_conflicts_with_subcommands = true)]
+#[command(name = "verdict-demo", version = verdict_node::PROGRAM, args_conflicts_with_subcommands = true)]
 #[command(disable_help_subcommand = true)]
 struct Arguments {
     #[command(flatten)]

@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 use verdict_client::ResourceName;
-use verdict_protocol::internal::ResourceKind;
+use verdict_protocol::ResourceKind;
 use verdict_testkit::database_server::write_private_file;
 
 use super::processes::ProcessError;
@@ -55,8 +55,8 @@ impl ResourceConfig {
 
     /// Reads a file with tables `[web.NAME]`. The nodes check their keys.
     pub(super) fn read_web_services(file: &Path) -> Result<Vec<Self>, String> {
-        let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-        let WebFile { web } = verdict_support::toml_file::parse(text.trim_start_matches('\u{feff}'))?;
+        let text = verdict_types::read_text(file).map_err(|error| error.to_string())?;
+        let WebFile { web } = verdict_support::toml_file::parse(&text)?;
         let folder = std::path::absolute(file).map_err(|error| error.to_string())?.with_file_name("");
         let read = |(name, mut table): (String, Table)| {
             let name = check_name(&name)?;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use verdict_protocol::internal::Endpoint;
+use verdict_protocol::Endpoint;
 
 /// Returns the host in `host:port`: a name, an IPv4 address, or an IPv6 address, which has brackets in the text.
 pub fn parse_address(text: &str) -> Result<&str, String> {

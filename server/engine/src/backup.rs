@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use verdict_protocol::{Backup, BackupError, Ledger, RestorePlan, internal::read_sections};
-use verdict_raft_log::{Identity, NodeId, Options, Section, files::Disk, internal::create_folder_from};
+use verdict_protocol::{Backup, BackupError, Ledger, RestorePlan, read_sections};
+use verdict_raft_log::{Identity, NodeId, Options, Section, create_folder_from, files::Disk};
 
-pub use crate::released::read_survivor;
+pub use crate::survivor::read_survivor;
 
 /// Creates the only node of a new incarnation on an empty disk, and returns its ledger. All earlier numbers are retired.
 ///

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use prost::Message;
 use verdict_protocol::{
-    BranchNumber, EndedTransaction, Key, LogTime, OpenTransaction, Outcome, Phase, ResourceName, Settings, Vote, Xid,
-    internal::ResourceKind,
+    BranchNumber, EndedTransaction, Key, LogTime, OpenTransaction, Outcome, Phase, ResourceKind, ResourceName,
+    Settings, Vote, Xid,
 };
 
 /// It takes the place of a saga's details, and has none of their tags.

@@ -11,7 +11,7 @@ use verdict_client::{
 #[cfg(not(madsim))]
 use verdict_participant::JsonParticipant;
 use verdict_participant::{RemoteParticipant, ResourceManager, TraceSampling, xa::XaDatabase};
-use verdict_protocol::{ResourceName, Xid, internal};
+use verdict_protocol::{self as protocol, ResourceName, Xid};
 use verdict_raft_log::{
     NodeId, PeerLink,
     files::{Disk, RealDisk, Spawn},
@@ -89,9 +89,9 @@ impl Transport for GrpcTransport {
         resources
             .iter()
             .map(|(name, address)| {
-                let (host, connector) = match internal::Endpoint::parse(address) {
+                let (host, connector) = match protocol::Endpoint::parse(address) {
                     #[cfg(not(madsim))]
-                    internal::Endpoint::Json { scheme, rest } => {
+                    protocol::Endpoint::Json { scheme, rest } => {
                         let url = format!("{scheme}://{rest}");
                         let participant =
                             JsonParticipant::new(name.clone(), &url, self.connector.clone(), MAX_CALL_TIME);
@@ -99,9 +99,9 @@ impl Transport for GrpcTransport {
                         return Ok((name.clone(), Arc::new(participant) as Arc<dyn ResourceManager>));
                     }
                     #[cfg(madsim)]
-                    internal::Endpoint::Json { .. } => (address.as_str(), Connector::default()),
-                    internal::Endpoint::Grpc { tls: true, rest } => (rest, self.connector.clone()),
-                    internal::Endpoint::Grpc { tls: false, rest } | internal::Endpoint::Bare(rest) => {
+                    protocol::Endpoint::Json { .. } => (address.as_str(), Connector::default()),
+                    protocol::Endpoint::Grpc { tls: true, rest } => (rest, self.connector.clone()),
+                    protocol::Endpoint::Grpc { tls: false, rest } | protocol::Endpoint::Bare(rest) => {
                         (rest, Connector::default())
                     }
                 };

@@ -33,18 +33,13 @@ pub use crate::{
         xid_clock::xid_clock,
     },
     environment::DetailedPage,
-    group::parking::{NEEDS_ANSWER, PARKED},
-    late_doubts::is_recent_late_doubt,
-    restore::{BackupEnd, NO_TRACE},
-    survivor::read_survivor,
     web_steps::{
-        Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, NOT_IN_REFUSE,
-        NOT_IN_UNDONE, ReplyRule, Shape, Target, Template, WebClient, WebRequest, WebResponse, WebRules,
-        check_references, digest, idempotency_key,
+        Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, ReplyRule, Shape,
+        Target, Template, WebClient, WebRequest, WebResponse, WebRules, check_references, digest, idempotency_key,
     },
 };
 
-/// How many audit records are [recent late doubts](is_recent_late_doubt).
+/// How many XA errors of the last day have arrived after their branch was presumed done.
 #[must_use]
 pub fn count_late_doubts(services: &crate::Services) -> usize {
     services.count_late_doubts()

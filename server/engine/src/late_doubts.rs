@@ -1,43 +1,40 @@
 //! Doubts that reach the cluster after it has presumed their branch done, as after an outage of the instance's network.
 //!
-//! An ended transaction cannot keep a hazard, so the audit log keeps it. The history and a gauge are derived from there.
+//! An ended transaction cannot keep a hazard, so the ledger keeps it as a fact. The history, a finding and a gauge show it.
 
-use verdict_protocol::{AuditRecord, BranchId, EndedTransaction, Ledger, LogTime, OperatorNote, Reason, Xid, shorten};
+use verdict_protocol::{
+    BranchId, BranchNumber, EndedTransaction, Fact, Ledger, LogTime, OperatorNote, Reason, Request, shorten,
+};
 
-/// Stands where the record of an operator has a name.
-const WHO: &str = "a late XA error";
-/// How long a record asks for attention.
+/// How long a late doubt asks for attention.
 const RECENT_MS: u64 = 24 * 3_600_000;
 
-/// Whether the audit record is a late doubt of the last day.
-#[must_use]
-pub fn is_recent_late_doubt(record: &AuditRecord, now: LogTime) -> bool {
-    record.note.who == WHO && now.since(record.at) < RECENT_MS
+/// Describes those of the last day.
+pub(crate) fn recent(ledger: &Ledger, now: LogTime) -> Vec<String> {
+    let facts = ledger.facts();
+    let recent = facts.late_doubts().values().filter(|doubt| now.since(doubt.at) < RECENT_MS);
+    recent.map(|doubt| doubt.text.clone()).collect()
 }
 
-pub(crate) fn note(branch: BranchId) -> OperatorNote {
-    OperatorNote { who: WHO.to_owned(), why: format!("{}, branch {}", branch.xid, branch.number) }
-}
-
-pub(crate) fn action(BranchId { xid, number }: BranchId, resource: &str, error: &str) -> String {
-    format!("hazard: branch {number} ({resource}) of {xid} may have ended against the decision: {error:?}")
-}
-
-pub(crate) fn is_recorded(ledger: &Ledger, branch: BranchId) -> bool {
-    let note = note(branch);
-    ledger.audit().any(|record| record.note == note)
+/// At cluster version 8 the note is all that identifies the fact, so its texts stay.
+pub(crate) fn record(branch: BranchId, resource: &str, error: &str) -> Request {
+    let BranchId { xid, number } = branch;
+    Request::Audit {
+        note: OperatorNote { who: "a late XA error".to_owned(), why: format!("{xid}, branch {number}") },
+        action: format!("hazard: branch {number} ({resource}) of {xid} may have ended against the decision: {error:?}"),
+        fact: Some(Fact::LateDoubt(branch)),
+    }
 }
 
 /// Puts the hazards in front of the reasons.
 pub(crate) fn correct_history(ledger: &Ledger, transactions: &mut [EndedTransaction]) {
-    let late: Vec<&AuditRecord> = ledger.audit().filter(|record| record.note.who == WHO).collect();
-    let is_about = |record: &AuditRecord, xid: Xid| record.note.why.starts_with(&xid.to_string());
-    for ended in transactions.iter_mut().filter(|ended| ended.reason.is_some()) {
-        for record in late.iter().filter(|record| is_about(record, ended.xid)) {
-            if let Some(reason) = &mut ended.reason {
-                let text = format!("{}; before that arrived: {}", record.action, reason.text);
-                reason.text = shorten(&text, Reason::MAX_TEXT).to_string();
-            }
+    let facts = ledger.facts();
+    for EndedTransaction { xid, reason, .. } in transactions {
+        let Some(reason) = reason else { continue };
+        let branches = BranchId { xid: *xid, number: 0 }..=BranchId { xid: *xid, number: BranchNumber::MAX };
+        for (_, doubt) in facts.late_doubts().range(branches) {
+            let text = format!("{}; before that arrived: {}", doubt.text, reason.text);
+            reason.text = shorten(&text, Reason::MAX_TEXT).to_string();
         }
     }
 }

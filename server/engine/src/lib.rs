@@ -17,7 +17,7 @@
 //! The simulation runs the same code: time, randomness, disk and network come from an [`Environment`]. Configuration
 //! files, signals, health checks and reflection belong to the `verdict` binary.
 //!
-//! Programs use this crate through `verdict-server`.
+//! The crate is internal to Verdict, and any release may change it. Programs embed a node through `verdict-server`.
 
 pub mod address;
 mod api;
@@ -26,7 +26,6 @@ mod capacity;
 mod cluster;
 mod commit_details;
 mod congestion;
-mod deprecated;
 mod environment;
 mod group;
 mod heavy_work;
@@ -37,7 +36,6 @@ mod node;
 mod options;
 mod panics;
 mod participants;
-mod released;
 mod restore;
 mod saga_details;
 pub mod settings;
@@ -47,19 +45,11 @@ mod web_steps;
 
 use verdict_client::wire::millis;
 
-pub use api::{
-    AppendObserver, ConnectionOwner, DatabaseProblem, DatabaseStats, MultiplexedCaller, NodeStats, Services,
-};
+pub use api::{AppendObserver, ConnectionOwner, DatabaseStats, MultiplexedCaller, NodeStats, Services};
 pub use cluster::MAX_MESSAGE_BYTES;
-pub use deprecated::*;
 pub use environment::{
     Databases, Environment, GrpcTransport, History, HistoryEntry, HistoryFilter, Participants, Transport,
 };
 pub use node::{Node, StartError};
-pub use options::{
-    Compatibility, DatabaseOptions, LogOptions, Membership, Options, OptionsError, ParticipantAddress, WatchOptions,
-};
-pub use participants::{STILL_RUNNING, WebReply, WebService, WebStep};
-
-/// The release and the commit of this program.
-pub const PROGRAM: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("BUILT_FROM_COMMIT"), ")");
+pub use options::{DatabaseOptions, LogOptions, Membership, Options, OptionsError, ParticipantAddress, WatchOptions};
+pub use participants::{WebReply, WebService, WebStep};

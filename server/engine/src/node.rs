@@ -6,11 +6,11 @@ use futures_util::future::BoxFuture;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
 use tokio::{sync::Semaphore, time::timeout};
-use verdict_protocol::{ClusterId, CoordinatorStats, Secret};
+use verdict_protocol::{ClusterId, ClusterVersion, CoordinatorStats, Secret};
 use verdict_raft_log::{Replica, Roster, StartOptions, Status, TransferError};
 
 use crate::{
-    Compatibility, Membership, Options, OptionsError, Services,
+    Membership, Options, OptionsError, Services,
     api::{ApiContext, Readiness, RefusedNodes, TenantCalls},
     cluster::{GrpcPeers, PeerClocks, TimedLink},
     environment::Environment,
@@ -53,19 +53,7 @@ impl Node {
     /// # Errors
     /// A [`StartError`] that names what is wrong and what to do.
     pub async fn start(options: Options, environment: Environment) -> Result<Self, StartError> {
-        Self::start_with(options, Compatibility::default(), environment).await
-    }
-
-    /// Starts a node that has to work together with the programs of earlier releases.
-    ///
-    /// # Errors
-    /// As [`Node::start`].
-    pub async fn start_with(
-        options: Options,
-        compatibility: Compatibility,
-        environment: Environment,
-    ) -> Result<Self, StartError> {
-        Self::start_member(options, compatibility, Membership::default(), environment).await
+        Self::start_member(options, Membership::default(), environment).await
     }
 
     /// Starts a node of a cluster whose members can change.
@@ -74,26 +62,23 @@ impl Node {
     /// As [`Node::start`].
     pub async fn start_member(
         options: Options,
-        compatibility: Compatibility,
         membership: Membership,
         environment: Environment,
     ) -> Result<Self, StartError> {
-        Self::start_boxed(options, compatibility, membership, environment).await
+        Self::start_boxed(options, membership, environment).await
     }
 
     /// Not an `async fn`, whose body every calling crate would compile again, with all tasks and all of Raft in it.
     fn start_boxed(
         options: Options,
-        compatibility: Compatibility,
         membership: Membership,
         environment: Environment,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_parts(options, compatibility, membership, environment))
+        Box::pin(Self::start_parts(options, membership, environment))
     }
 
     async fn start_parts(
         options: Options,
-        compatibility: Compatibility,
         membership: Membership,
         environment: Environment,
     ) -> Result<Self, StartError> {
@@ -149,7 +134,13 @@ impl Node {
         let secret = Secret(random.random());
         let settings = options.initial_settings();
         let limits = options.configured_limits.clone();
-        tasks.spawn(leadership::follow_raft(Arc::clone(&group), streams.clone(), replica.clone(), settings.clone()));
+        tasks.spawn(leadership::follow_raft(
+            Arc::clone(&group),
+            streams.clone(),
+            replica.clone(),
+            Arc::clone(&peers),
+            settings.clone(),
+        ));
         tasks.spawn(log_time::run_timer(Arc::clone(&group)));
         tasks.stop_after_panic(replica.clone());
         tasks.spawn(tables::stop_when_broken(Arc::clone(&group), replica.clone()));
@@ -175,7 +166,8 @@ impl Node {
             |(digests, peers)| digests::compare_ledgers(digests, peers),
         );
         let founders = Arc::clone(&peers);
-        let highest = compatibility.initial_version;
+        let highest =
+            if membership.forms_lowest_version { ClusterVersion::LOWEST_SERVED } else { ClusterVersion::HIGHEST };
         let version = move || founders.common_version().min(highest);
         tasks.spawn(init::init_cluster(Arc::clone(&group), cluster, secret, settings.clone(), version));
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
@@ -200,7 +192,6 @@ impl Node {
             tenant_calls: TenantCalls::default(),
             watchers: Arc::new(Semaphore::new(options.watch.watchers)),
             options,
-            compatibility,
             group,
             replica: replica.clone(),
             peers,

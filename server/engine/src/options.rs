@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use thiserror::Error;
-use verdict_protocol::{ClusterVersion, Limit, ResourceName, Rules, Settings, Timeouts, internal::ResourceKind};
+use verdict_protocol::{Limit, ResourceKind, ResourceName, Rules, Settings, Timeouts};
 use verdict_raft_log::NodeId;
 
 /// The options of a node. [`Options::new`] has defaults for three nodes in one data centre.
@@ -32,24 +32,10 @@ pub struct Options {
     /// The limits among `rules` that this node's configuration names. The node logs which of them differ from those in
     /// force.
     pub configured_limits: Vec<Limit>,
+    /// The release and the commit of the program, for `verdict cluster status`.
+    pub program: &'static str,
     pub watch: WatchOptions,
     pub log: LogOptions,
-}
-
-/// How a node works together with the programs of earlier releases.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Compatibility {
-    /// The highest version of a cluster that this node initializes. The versions of the other founders may lower it.
-    pub initial_version: ClusterVersion,
-    /// Sends the details of errors as release 0.1.0 did. Clients of release 0.1.1 cannot read them.
-    pub bare_error_details: bool,
-}
-
-impl Default for Compatibility {
-    fn default() -> Self {
-        Self { initial_version: ClusterVersion::HIGHEST, bare_error_details: false }
-    }
 }
 
 /// How a node takes its place among the members.
@@ -62,6 +48,9 @@ pub struct Membership {
     pub strict_restart: bool,
     /// Accepts the data folder as complete at this start. If it is not, commits can be lost.
     pub trust_folder: bool,
+    /// Forms a new cluster at the lowest cluster version that this program serves, so that tests can upgrade it.
+    #[doc(hidden)]
+    pub forms_lowest_version: bool,
 }
 
 /// Options for watchers of transactions.
@@ -81,7 +70,7 @@ impl WatchOptions {
 /// How this node reaches a participant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParticipantAddress {
-    /// At `http://host:port`. Or the name of a [built-in](verdict_protocol::BuiltIn) kind.
+    /// At `http://host:port`. Or the name of a built-in kind: `web`, `signal` or `timer`.
     Endpoint(String),
     /// Over streams that it opens to the leader.
     Stream,
@@ -145,6 +134,7 @@ impl Options {
             rules: Rules { max_keys: *Limit::RANGE.end(), ..Rules::default() },
             allow_plaintext: true,
             has_tls: false,
+            program: env!("CARGO_PKG_VERSION"),
             configured_limits: Vec::new(),
             watch: WatchOptions { watchers: 100, transitions: 50_000 },
             log: LogOptions {

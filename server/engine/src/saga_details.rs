@@ -4,7 +4,9 @@ use bytes::Bytes;
 use prost::Message;
 use verdict_client::wire::ToWire as _;
 use verdict_proto::v1::{self, StepDetails};
-use verdict_protocol::{Branch, BranchNumber, SagaRecord, Settlement, StepCall, StepKind, Vote, internal::StepNotes};
+use verdict_protocol::{
+    Branch, BranchNumber, ErrorKind, SagaRecord, Settlement, Skip, StepCall, StepKind, StepNotes, Vote,
+};
 
 use crate::{group::parking, web_steps::resolve_declared};
 
@@ -21,6 +23,20 @@ pub(crate) struct KeptSaga {
     pub(crate) tenant: String,
     #[prost(message, repeated, tag = "2")]
     pub(crate) steps: Vec<StepDetails>,
+}
+
+impl KeptSaga {
+    /// Rows that releases up to 0.1.5 have stored have no kinds of errors, and name a skipped undo only in its text.
+    pub(crate) fn read(row: &[u8]) -> Self {
+        let mut saga = Self::decode(row).unwrap_or_default();
+        let undos = saga.steps.iter_mut().filter_map(|step| step.settle.as_mut());
+        for undo in undos.filter(|undo| undo.error_kind == 0) {
+            if let Some(skip) = Skip::ALL.into_iter().find(|skip| skip.name() == undo.last_error) {
+                undo.set_error_kind(skip.error_kind().to_wire());
+            }
+        }
+        saga
+    }
 }
 
 pub(crate) fn steps(record: &SagaRecord) -> Vec<StepDetails> {
@@ -45,20 +61,26 @@ pub(crate) fn for_history(record: &SagaRecord) -> Vec<u8> {
 fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetails {
     let saga = record.transaction.saga.as_ref();
     let kind = saga.map_or(StepKind::Step, |saga| saga.kind(number));
-    let mut run = record.call(number, false);
+    let mut run = record.call(number, false).map(call);
     let (result, result_bytes) = record.result(number);
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
     let has_refused = branch.vote == Some(Vote::Refused);
     let notes = StepNotes::of(record, number);
-    let mut settle = record.call(number, true);
-    let started_at = record.transaction.began_at;
+    let mut settle = record.call(number, true).map(call);
     if let Some(skip) = notes.skip {
-        let call = settle.get_or_insert(StepCall { started_at, ..StepCall::default() });
+        let started_ms = record.transaction.began_at.as_millis();
+        let call = settle.get_or_insert(v1::StepCall { started_ms, ..v1::StepCall::default() });
         (call.attempts, call.last_error) = (0, skip.name().into());
+        call.set_error_kind(skip.error_kind().to_wire());
     } else if let Some(parked) = notes.parking.filter(|it| it.holds(&record.transaction, number)) {
         let call = if parked.after_decision && kind == StepKind::Step { &mut settle } else { &mut run };
-        let unrecorded = StepCall { started_at: parked.at, attempts: 1, ..StepCall::default() };
-        call.get_or_insert(unrecorded).last_error = parking::describe(parked).into();
+        let call = call.get_or_insert(v1::StepCall {
+            started_ms: parked.at.as_millis(),
+            attempts: 1,
+            ..v1::StepCall::default()
+        });
+        call.last_error = parking::describe(parked);
+        call.set_error_kind(ErrorKind::Parked.to_wire());
     }
     let input = resolved_input(record, number, &branch.payload).unwrap_or_else(|| branch.payload.clone());
     StepDetails {
@@ -71,9 +93,9 @@ fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetai
         result_bytes: length(result_bytes),
         // The votes before a refusal need not be in the log.
         done: !has_refused
-            && (branch.vote.is_some() || run.as_ref().is_some_and(|run| run.attempts > 0 && run.ended_at.is_some())),
-        run: run.map(call),
-        settle: settle.map(call),
+            && (branch.vote.is_some() || run.as_ref().is_some_and(|run| run.attempts > 0 && run.ended_ms > 0)),
+        run,
+        settle,
         refusal: has_refused.then(|| branch.reason.clone().map(|reason| reason.to_wire()).unwrap_or_default()),
         settlement: branch.settlement.map_or(v1::Settlement::Unspecified, Settlement::to_wire).into(),
         by_hand: saga.is_some_and(|saga| saga.is_by_hand(number)),
@@ -90,5 +112,6 @@ fn resolved_input(record: &SagaRecord, number: BranchNumber, payload: &Bytes) ->
 
 fn call(StepCall { started_at, ended_at, attempts, last_error }: StepCall) -> v1::StepCall {
     let ended_ms = ended_at.unwrap_or_default().as_millis();
-    v1::StepCall { started_ms: started_at.as_millis(), ended_ms, attempts, last_error: last_error.into() }
+    let error_kind = if last_error.is_empty() { 0 } else { ErrorKind::Other.to_wire().into() };
+    v1::StepCall { started_ms: started_at.as_millis(), ended_ms, attempts, last_error: last_error.into(), error_kind }
 }

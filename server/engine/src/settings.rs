@@ -25,8 +25,8 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 pub use verdict_protocol::parse_duration;
 use verdict_protocol::{
-    Caller, Limit, ResourceName, Role, Rules, Settings, Tenant, TenantName, Timeouts, Token, format_duration,
-    internal::{Endpoint, ResourceKind},
+    Caller, Endpoint, Limit, ResourceKind, ResourceName, Role, Rules, Settings, Tenant, TenantName, Timeouts, Token,
+    format_duration,
 };
 
 use crate::address::{is_loopback, parse_endpoint};

@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use bytes::Bytes;
 use verdict_protocol::{
-    Backup, DecodedSnapshot, Ledger,
-    internal::{CACHED_BLOCKS, Command, VersionedEntry, add_tables, apply_versioned, finish_reads, is_table},
+    Backup, CACHED_BLOCKS, Command, DecodedSnapshot, Ledger, VersionedEntry, add_tables, apply_versioned, finish_reads,
+    is_table,
 };
-use verdict_raft_log::{NodeId, Options, files::Disk, internal::open_folder};
+use verdict_raft_log::{NodeId, Options, files::Disk, open_folder};
 
 use crate::group::tables::named_source;
 
@@ -17,15 +17,7 @@ use crate::group::tables::named_source;
 /// # Errors
 /// If the folder is empty, damaged, or belongs to another node.
 pub fn read_survivor(disk: &Arc<dyn Disk>, node: NodeId) -> io::Result<(Backup, BTreeMap<u64, Bytes>)> {
-    read(disk, node, is_table)
-}
-
-pub(crate) fn read(
-    disk: &Arc<dyn Disk>,
-    node: NodeId,
-    stays_on_disk: fn(&str) -> bool,
-) -> io::Result<(Backup, BTreeMap<u64, Bytes>)> {
-    let (folder, files) = open_folder(disk, &Options::new(node, BTreeMap::new()), stays_on_disk)?;
+    let (folder, files) = open_folder(disk, &Options::new(node, BTreeMap::new()), is_table)?;
     let mut ledger = Ledger::new();
     if folder.snapshot.is_some() {
         let mut snapshot = DecodedSnapshot::decode(folder.sections).map_err(io::Error::other)?;

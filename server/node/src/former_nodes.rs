@@ -16,7 +16,7 @@ use verdict_engine::{
 use verdict_support::private_file;
 
 const FILE: &str = "former-nodes";
-/// Its name until `restore finish`. A drill that was written for 0.1.2 has neither that command nor `--drill`.
+/// Its name until `restore finish`. A drill without `--drill` must not stop the real cluster before that.
 pub const PENDING: &str = "former-nodes-pending";
 const TELL_EVERY: Duration = Duration::from_millis(500);
 

@@ -13,3 +13,6 @@ mod reload;
 pub mod serve;
 mod superseded;
 pub mod web_services;
+
+/// The release and the commit of this program.
+pub const PROGRAM: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("BUILT_FROM_COMMIT"), ")");

@@ -8,7 +8,7 @@ use thiserror::Error;
 use tokio::{
     net::TcpListener,
     sync::{oneshot, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 use tonic_reflection::server::Builder as Reflection;
@@ -19,7 +19,7 @@ use verdict_admin::{
 };
 use verdict_client::{Connector, tls::Tls};
 use verdict_engine::{
-    Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError,
+    Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, Options, Services, StartError,
     internal::{cluster_changed, multiplexer, panics::keep_running},
 };
 use verdict_proto::{
@@ -63,6 +63,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often the health status is refreshed, besides each change of the leadership.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
+/// A start that takes longer than this is worth a line in the log.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a page waits for the cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -150,13 +152,10 @@ impl Serve {
             web: endpoints,
             history,
             tls,
-            compatibility,
             mut membership,
             open_bytes,
             hold,
-            warnings,
         } = Config::load(&self.config)?;
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         if options.allow_plaintext {
             tracing::warn!("{INSECURE}");
         }
@@ -197,9 +196,10 @@ impl Serve {
         let history = history.map(Arc::new).map_err(unusable)?;
         environment.history = Some(Arc::clone(&history) as _);
         let metrics = Metrics::new(traces.clone());
-        let node = Node::start_member(options, compatibility, membership, metrics.wrap(environment))
-            .await
-            .map_err(ServeError::Start)?;
+        let node =
+            Node::start_member(Options { program: crate::PROGRAM, ..options }, membership, metrics.wrap(environment))
+                .await
+                .map_err(ServeError::Start)?;
 
         let (health, health_service) = tonic_health::server::health_reporter();
         let reflection = || Reflection::configure().register_encoded_file_descriptor_set(verdict_proto::DESCRIPTORS);
@@ -257,7 +257,7 @@ impl Serve {
             // A dropped sender ends the server as well.
             let _ = closed.await;
         }));
-        tracing::info!(node = number.0, %address, data = %data.display(), program = PROGRAM, "listening");
+        tracing::info!(node = number.0, %address, data = %data.display(), program = crate::PROGRAM, "listening");
         if let Some((port, (listener, address))) = http.zip(web) {
             tracing::info!(%address, "serving the console, the JSON API, probes and metrics over HTTP");
             tokio::spawn(serve_http(port, listener, nodes, tls, services.clone(), metrics.clone())?);
@@ -389,17 +389,25 @@ struct Health {
     reporter: HealthReporter,
     serving: bool,
     has_served: bool,
+    /// When a node that has not served yet logs the reason, once.
+    explain_at: Option<Instant>,
 }
 
 impl Health {
     async fn new(reporter: HealthReporter) -> Self {
-        let health = Self { reporter, serving: false, has_served: false };
+        let health =
+            Self { reporter, serving: false, has_served: false, explain_at: Some(Instant::now() + EXPLAIN_AFTER) };
         health.report(false).await;
         health
     }
 
     async fn update(&mut self, not_serving: Option<String>) {
         let serving = not_serving.is_none();
+        if let Some(reason) = not_serving.as_ref().filter(|_| !self.has_served)
+            && self.explain_at.take_if(|at| *at <= Instant::now()).is_some()
+        {
+            tracing::info!(%reason, "has not started serving clients yet");
+        }
         if std::mem::replace(&mut self.serving, serving) == serving {
             return;
         }

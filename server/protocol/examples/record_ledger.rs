@@ -7,11 +7,8 @@ use std::{env, error::Error, fs};
 
 use sha2::{Digest as _, Sha256};
 use verdict_protocol::{
-    internal::{
-        Command, Entry, KnownIdentity, KnownServer, LostCommit, ServerRecord, Survival, VersionedEntry,
-        apply_versioned, encode_response,
-    },
-    *,
+    Command, Entry, Fact, KnownIdentity, KnownServer, LostCommit, Origin, ServerRecord, Survival, VersionedEntry,
+    apply_versioned, encode_response, *,
 };
 
 const ENTRIES: u64 = 100;
@@ -256,7 +253,15 @@ impl Author {
                 let based_on = if force { self.ledger.settings_version() } else { 0 };
                 Command::ChangeSettings { based_on, settings: self.settings(), note, summary: "all".to_owned() }
             }
-            42 => Command::Audit { note, action: "retried".to_owned() },
+            42 if force => Command::Audit {
+                note,
+                action: "retried".to_owned(),
+                fact: self.rarely(|it| Fact::LateDoubt(BranchId { xid: it.xid(0), number: 1 })),
+            },
+            42 => Command::CheckOrigins {
+                xid: self.xid(0),
+                origins: vec![Origin { number: 1, resource: self.name(), server: "7/1".to_owned() }],
+            },
             _ => Command::Forget { xid: self.xid(0), note, force },
         }
     }

@@ -7,11 +7,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::{
-    BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Fingerprint, Instance, Key, Limit, LogTime,
-    OperatorNote, PlannedStep, Reason, Remark, Resolution, ResourceName, RestoreStage, SagaPlan, Secret, SessionName,
-    SessionRef, Settings, Settlement, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid,
-    formats::codec,
-    internal::{KnownIdentity, ServerRecord},
+    BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Fact, Fingerprint, Instance, Key, KnownIdentity,
+    Limit, LogTime, OperatorNote, Origin, PlannedStep, Reason, Remark, Resolution, ResourceName, RestoreStage,
+    SagaPlan, Secret, ServerRecord, SessionName, SessionRef, Settings, Settlement, StepOutput, TenantName, Thaw,
+    Timeouts, Vote, Xid, formats::codec,
 };
 
 /// A change of the ledger. It takes effect when it is applied, and not before. `formats/codec.rs` gives each its place in
@@ -35,6 +34,9 @@ pub enum Command {
         session: Option<SessionRef>,
         tenant: Option<TenantName>,
     },
+    /// Aborts a transaction whose list is not closed, if a branch was prepared on a server that has been replaced. It stands
+    /// before the `Prepare` with those votes, so that no record of a server comes between the two. It needs cluster version 9.
+    CheckOrigins { xid: Xid, origins: Vec<Origin> },
     /// Begins a saga: registers its steps and closes the list. Refused if another transaction holds its key. With
     /// `keep_aborted`, which needs cluster version 5, the saga keeps its key after ABORTED too.
     Submit { xid: Xid, plan: SagaPlan, tenant: Option<TenantName>, keep_aborted: bool },
@@ -65,8 +67,9 @@ pub enum Command {
     RecordClockOffset { offset_ms: i64 },
     /// Replaces the cluster's settings if their version is still `based_on`. `summary` lists the changes, for people.
     ChangeSettings { based_on: u64, settings: Settings, note: OperatorNote, summary: String },
-    /// Records an action of an operator or admin that is not in the log otherwise.
-    Audit { note: OperatorNote, action: String },
+    /// Records an action of an operator or admin that is not in the log otherwise. An entry for a cluster version before 9
+    /// is encoded without the fact.
+    Audit { note: OperatorNote, action: String, fact: Option<Fact> },
     /// Takes a restore to its next stage. [`Ledger::check_stage`](crate::Ledger::check_stage) explains a refusal. It needs
     /// cluster version 5 and an entry of its own.
     AdvanceRestore { stage: RestoreStage, note: OperatorNote, summary: String },
@@ -118,7 +121,7 @@ impl Command {
             Self::Remark { remark: Remark::Note { .. }, .. } => {
                 Properties { first_version: ClusterVersion::V6, has_answer: false, ..usual }
             }
-            Self::Remark { remark: Remark::Claim(_), .. } => {
+            Self::Remark { remark: Remark::Claim(_), .. } | Self::CheckOrigins { .. } => {
                 Properties { first_version: ClusterVersion::V9, has_answer: false, ..usual }
             }
             Self::Remark { .. } => Properties { has_answer: false, ..usual },
@@ -184,7 +187,12 @@ impl Command {
                 Self::ChangeSettings { settings, note, summary, .. } => {
                     settings.size() + note.who.len() + note.why.len() + summary.len()
                 }
-                Self::Audit { note, action } => note.who.len() + note.why.len() + action.len(),
+                Self::Audit { note, action, fact } => {
+                    note.who.len() + note.why.len() + action.len() + codec::encode(ClusterVersion::V9, fact).len()
+                }
+                Self::CheckOrigins { origins, .. } => {
+                    origins.iter().map(|origin| FIXED + origin.resource.as_str().len() + origin.server.len()).sum()
+                }
                 Self::Conclude { conclusion: Conclusion::Fenced(Some(reason)), .. } => reason_size(reason),
                 Self::Conclude { conclusion: Conclusion::Committed(result), .. } => result.len(),
                 Self::Conclude { conclusion: Conclusion::Fenced(None), .. } => 0,

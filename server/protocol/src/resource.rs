@@ -3,7 +3,7 @@
 //! The settings store an address as text. Code that depends on the kind matches on [`ResourceKind`] without a wildcard
 //! arm, or calls a method here that does. So the compiler names every place that a new kind affects.
 
-use crate::{ClusterVersion, ResourceName, Settings};
+use crate::{ResourceName, Settings};
 
 /// What a resource is, according to its address in the settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,17 +65,6 @@ impl<'a> ResourceKind<'a> {
             Self::Web => "web",
             Self::Signal => "signal",
             Self::Timer => "timer",
-        }
-    }
-
-    /// The first cluster version that admits the address. An older node would take it for an endpoint.
-    #[must_use]
-    pub fn first_version(self) -> ClusterVersion {
-        match self {
-            Self::Endpoint | Self::Stream | Self::Database { identity: None } => ClusterVersion::V1,
-            Self::Xa { .. } | Self::Database { identity: Some(_) } | Self::Web | Self::Signal | Self::Timer => {
-                ClusterVersion::V5
-            }
         }
     }
 

@@ -2,16 +2,16 @@
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use verdict_types::decode_text;
 
 /// Enough for 4,096 branches. A value can take a hundred times as much memory as text.
 const MAX_VALUES: usize = 20_000;
 
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-
 /// Parses an object, which may follow a byte-order mark. An empty text is an empty object, and null means absent. An error
 /// names the field.
 pub fn parse_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let text = decode_text(bytes).map_err(|error| error.to_string())?;
+    let bytes = text.as_bytes();
     let values = count_values(bytes);
     if values > MAX_VALUES {
         return Err(format!("the JSON has about {values} values, at most {MAX_VALUES} are taken: split the list"));
@@ -32,7 +32,8 @@ pub fn parse_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 /// As [`parse_object`], and a `RawValue` keeps its text. The optional fields of `T` must be options.
 pub fn parse_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     parse_object::<T>(bytes)?;
-    serde_json::from_slice(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)).map_err(|error| error.to_string())
+    let text = decode_text(bytes).map_err(|error| error.to_string())?;
+    serde_json::from_str(&text).map_err(|error| error.to_string())
 }
 
 fn remove_nulls(value: &mut Value) {

@@ -3,7 +3,6 @@
 #![allow(missing_debug_implementations, reason = "connections hold futures and closures, and no user sees them")]
 
 pub mod connections;
-pub mod deprecated;
 pub mod escape;
 pub mod format;
 pub mod json;

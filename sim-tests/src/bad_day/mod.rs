@@ -1,8 +1,9 @@
-//! Faults that strike all nodes alike, and deadlocks. The cluster's reactions must keep their budgets.
+//! Faults that strike all nodes alike, deadlocks, and calls between services. The cluster's reactions must keep their budgets.
 
 mod database;
 mod row_locks;
 mod scenarios;
+mod services;
 mod shared_rows;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -12,12 +13,11 @@ use madsim::runtime::{Handle, NodeHandle};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_client::{BranchId, Outcome, ResourceName, Verdict, Xid};
-use verdict_protocol::ClusterVersion;
+use verdict_engine::{DatabaseOptions, GrpcTransport, Options, ParticipantAddress};
 use verdict_raft_log::{
     NodeId,
     files::{Pace, Spawn, testing::SimDisk},
 };
-use verdict_server::{Compatibility, DatabaseOptions, GrpcTransport, Options, ParticipantAddress};
 
 use self::database::{Pool, Server};
 use crate::{
@@ -29,10 +29,14 @@ const STATUS: &str = "I12 a status never goes back";
 const SESSIONS: &str = "I35 a database gets a bounded number of sessions and statements";
 const HANDOVERS: &str = "I36 the leadership moves only if that can help";
 const FAILOVER: &str = "I37 after a failover only recorded outcomes end branches";
-const HOLDS: &str = "holds are required only where an application can send them";
 const DEADLOCKS: &str = "I38 a deadlock ends soon, and harms only its victim";
 
 pub(crate) const SCRIPTS: [Script; 8] = [
+    Script {
+        name: "! orders called services",
+        invariant: "I43 an order across services commits all its calls once, or none",
+        play: |random, _| Box::pin(services::run(random)),
+    },
     Script {
         name: "! transactions deadlocked across databases",
         invariant: DEADLOCKS,
@@ -68,11 +72,6 @@ pub(crate) const SCRIPTS: [Script; 8] = [
         invariant: HANDOVERS,
         play: |random, _| Box::pin(scenarios::the_nodes_are_far_apart(random)),
     },
-    Script {
-        name: "! an application died before the cluster had holds",
-        invariant: HOLDS,
-        play: |random, _| Box::pin(scenarios::holds_come_with_an_upgrade(random)),
-    },
 ];
 
 /// Three nodes with default timeouts, and the databases `bank` and `shop`.
@@ -91,10 +90,6 @@ fn name(resource: &str) -> ResourceName {
 
 impl World {
     async fn start(random: &mut StdRng) -> Self {
-        Self::start_at(ClusterVersion::HIGHEST, random).await
-    }
-
-    async fn start_at(version: ClusterVersion, random: &mut StdRng) -> Self {
         let databases = BTreeMap::from(["bank", "shop"].map(|name| (name, Server::default())));
         let (connections, pace) = (random.random_range(2..=8), Pace::default());
         let nodes = [1, 2, 3].map(|node| {
@@ -102,8 +97,6 @@ impl World {
             let mut options = Options::new("bad-day", NodeId(node), members);
             let address = || ParticipantAddress::Database(DatabaseOptions::default());
             options.resources = databases.keys().map(|it| (name(it), address())).collect();
-            let mut compatibility = Compatibility::default();
-            compatibility.initial_version = version;
             let disk = SimDisk::new();
             let (own_disk, databases, pace) = (disk.clone(), databases.clone(), pace.clone());
             let serve = move || {
@@ -111,13 +104,7 @@ impl World {
                     .iter()
                     .map(|(it, server)| (name(it), Arc::new(Pool::new(node, server, connections)) as _));
                 let log = (own_disk.clone(), Spawn::PacedTask(pace.clone()));
-                serve_node_with(
-                    options.clone(),
-                    compatibility.clone(),
-                    log,
-                    Arc::new(GrpcTransport::default()),
-                    (pools.collect(), None),
-                )
+                serve_node_with(options.clone(), log, Arc::new(GrpcTransport::default()), (pools.collect(), None))
             };
             (Handle::current().create_node().ip(node_address(node).ip()).init(serve).build(), disk)
         });

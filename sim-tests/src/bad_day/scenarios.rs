@@ -7,7 +7,6 @@ use madsim::{net::NetSim, runtime::Handle};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_client::{Outcome, State, Xid};
-use verdict_protocol::{ClusterVersion, OperatorNote};
 
 use super::World;
 use crate::{history::now, script_nodes::connect};
@@ -109,20 +108,6 @@ pub(super) async fn the_database_fails_over(mut random: StdRng) {
         assert_eq!(world.outcome("bank", forgotten), None, "a forgotten commit was contradicted");
         bank.lock().timeline = random.random_range(0..3);
     }
-}
-
-/// Before cluster version 6 no application sends holds, so its silence is no sign that it has died.
-pub(super) async fn holds_come_with_an_upgrade(mut random: StdRng) {
-    let world = World::start_at(ClusterVersion::V5, &mut random).await;
-    let before = world.prepare("bank", world.verdict.new_xid().marked());
-    sleep(SECOND * 3).await;
-    assert_eq!(world.outcome("bank", before), None, "a branch was rolled back for the lack of holds");
-
-    let note = OperatorNote { who: "admin".to_owned(), why: "all nodes have the new program".to_owned() };
-    world.verdict.upgrade_cluster(&[], note).await.expect("all nodes are up");
-    let after = world.prepare("bank", world.verdict.new_xid().marked());
-    sleep(SECOND * 3).await;
-    assert_eq!(world.outcome("bank", after), Some(Outcome::Aborted), "a dead application keeps its locks");
 }
 
 /// Followers with slow disks answer heartbeats early. That must not let a deposed leader answer reads.

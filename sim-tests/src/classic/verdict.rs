@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::sleep};
 use tonic::transport::Server;
 use verdict_client::{Clock, LogTime, Verdict, wire::millis};
+use verdict_engine::{Databases, Environment, Node, Options, ParticipantAddress, Services};
 use verdict_participant::{
     ParticipantOptions, Participants, Reservation, ResourceManager,
     memory::{Memory, MemoryService},
@@ -33,7 +34,6 @@ use verdict_raft_log::{
     NodeId,
     files::{Spawn, testing::SimDisk},
 };
-use verdict_server::{Databases, Environment, Node, Options, ParticipantAddress, Services};
 
 use self::watched::{WatchedDisk, WatchedLinks, WatchedRow};
 use super::{

@@ -41,7 +41,7 @@ impl Application {
             let branch = Branch {
                 server: Arc::clone(server),
                 connection: Arc::clone(&self.connection),
-                with_position: transaction.sends_origins() && !self.is_released,
+                with_position: !self.is_released,
                 evidence: OnceLock::new(),
             };
             let added = transaction.add(name(resource), Bytes::new()).expect("the branch is valid");

@@ -12,14 +12,14 @@ use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
-use verdict_client::{ClusterSettings, ResourceName, Verdict, Xid};
+use verdict_client::{ClusterSettings, ErrorKind, ResourceName, Verdict, Xid};
+use verdict_engine::{DatabaseOptions, GrpcTransport, Options, ParticipantAddress};
 use verdict_proto::v1::{ListLossesRequest, ListLossesResponse, LostTransaction, lost_branch};
 use verdict_protocol::OperatorNote;
 use verdict_raft_log::{
     NodeId,
     files::{Spawn, testing::SimDisk},
 };
-use verdict_server::{Compatibility, DatabaseOptions, DatabaseProblem, GrpcTransport, Options, ParticipantAddress};
 
 use self::{
     driver::{Address, Driver},
@@ -78,13 +78,7 @@ impl World {
                 let log = (own_disk.clone(), Spawn::Task { write: Duration::ZERO, sync: Duration::from_millis(2) });
                 let drivers = databases.iter().map(|(it, address)| (name(it), Arc::new(Driver::new(address)) as _));
                 let outside = (drivers.collect(), Some(Arc::clone(&own_history) as _));
-                serve_node_with(
-                    options.clone(),
-                    Compatibility::default(),
-                    log,
-                    Arc::new(GrpcTransport::default()),
-                    outside,
-                )
+                serve_node_with(options.clone(), log, Arc::new(GrpcTransport::default()), outside)
             };
             (Handle::current().create_node().ip(node_address(node).ip()).init(serve).build(), disk, history)
         });
@@ -110,7 +104,8 @@ impl World {
     async fn awaited_identity(&self) -> Option<String> {
         let resources = self.verdict.list_resources().await.expect("the leader answers");
         let bank = resources.iter().find(|it| it.resource.as_str() == "bank")?;
-        let DatabaseProblem::Unconfirmed(identity) = DatabaseProblem::parse(&bank.error)? else { return None };
+        let identity =
+            Some(&bank.unconfirmed_identity).filter(|_| bank.error_kind == ErrorKind::UnconfirmedIdentity)?;
         Some(identity.to_owned())
     }
 

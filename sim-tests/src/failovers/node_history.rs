@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use verdict_client::{AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, LogTime, Xid};
-use verdict_server::{History, HistoryEntry, HistoryFilter, internal::DetailedPage};
+use verdict_engine::{History, HistoryEntry, HistoryFilter, internal::DetailedPage};
 
 #[derive(Debug, Default)]
 pub(super) struct NodeHistory(Mutex<State>);

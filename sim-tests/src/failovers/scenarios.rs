@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 use tokio::time::{sleep, timeout};
 use verdict_client::{BranchId, Outcome, State, Xid, wire::FORMER_SERVER};
+use verdict_engine::Options;
 use verdict_proto::v1::lost_branch::State::{Lost, Unclear};
-use verdict_server::Options;
 
 use super::{World, application::Application, listed, server::Server};
 use crate::{history::now, randomness::pick};

@@ -146,7 +146,6 @@ struct Overdue<'a> {
     evidence: &'a Evidence,
     deadlines: BTreeMap<Xid, Duration>,
     holds: BTreeMap<Xid, (Host, Span)>,
-    holds_since: Duration,
 }
 
 impl Overdue<'_> {
@@ -177,7 +176,7 @@ impl Overdue<'_> {
         let later = events.iter().filter(begins_again).map(|event| event.at).filter(|at| *at > doubt.prepared);
         let beginnings: Vec<Duration> = [doubt.prepared].into_iter().chain(later).collect();
         let held = self.holds.get(&doubt.branch.xid).filter(|_| is_database);
-        let silent_since = held.map_or(*end, |(_, (_, dropped))| self.holds_since.max(*dropped));
+        let silent_since = held.map_or(*end, |(_, (_, dropped))| *dropped);
         let period_end = |begun: Duration| (begun + plan.timeouts.grace).min(begun.max(silent_since) + HOLD);
         let next_beginnings = beginnings.iter().copied().skip(1).chain([until]);
         beginnings.iter().zip(next_beginnings).map(|(begun, next)| (period_end(*begun), next.min(until))).collect()
@@ -187,12 +186,7 @@ impl Overdue<'_> {
 /// How long branches stayed in doubt after their deadline.
 #[must_use]
 pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
-    let overdue = Overdue {
-        evidence,
-        deadlines: deadlines(evidence),
-        holds: holds::spans(evidence),
-        holds_since: holds::in_force_since(evidence),
-    };
+    let overdue = Overdue { evidence, deadlines: deadlines(evidence), holds: holds::spans(evidence) };
     let mut reached: BTreeMap<Host, Vec<Span>> = BTreeMap::new();
     let blocked = |doubt: Doubt| {
         let Doubt { branch, host, prepared, settled } = doubt;

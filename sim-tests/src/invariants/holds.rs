@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use verdict_protocol::{ClusterVersion, Xid};
+use verdict_protocol::Xid;
 
 use super::Evidence;
 use crate::{
@@ -32,14 +32,6 @@ pub(super) fn spans(evidence: &Evidence) -> BTreeMap<Xid, (Host, Span)> {
         }
     }
     held
-}
-
-/// Since when the cluster version has holds.
-pub(super) fn in_force_since(evidence: &Evidence) -> Duration {
-    if evidence.plan.first_version >= ClusterVersion::V6 {
-        return Duration::ZERO;
-    }
-    evidence.events.iter().find(|event| event.kind == EventKind::Upgraded).map_or(evidence.end, |event| event.at)
 }
 
 /// A client that runs and reaches all nodes loses nothing, whatever happens to them. Nor does one that misses a single

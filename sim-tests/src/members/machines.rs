@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use madsim::runtime::Handle;
 use rand::{RngExt as _, rngs::StdRng};
 use tonic::transport::Server;
+use verdict_engine::{Environment, GrpcTransport, Membership, Node, Options};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{cluster_server::ClusterServer, transactions_server::TransactionsServer},
@@ -13,7 +14,6 @@ use verdict_raft_log::{
     NodeId,
     files::{Spawn, testing::SimDisk},
 };
-use verdict_server::{Compatibility, Environment, GrpcTransport, Membership, Node, Options};
 
 use crate::{
     addresses::NODE_PORT,
@@ -76,7 +76,7 @@ impl Machine {
             history: None,
         };
         let machine = Handle::current().get_node(self.id).expect("the machine exists");
-        let starting = machine.spawn(Node::start_member(options, Compatibility::default(), membership, environment));
+        let starting = machine.spawn(Node::start_member(options, membership, environment));
         let started = starting.await.expect("the machine runs").expect("the node starts");
         let services = started.services().clone();
         self.process = Some(started);

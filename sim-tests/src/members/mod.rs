@@ -17,9 +17,9 @@ use std::{
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 use tokio::time::{sleep, timeout};
 use verdict_client::{CallError, Decision, MemberChange, Verdict};
+use verdict_engine::Node;
 use verdict_protocol::OperatorNote;
 use verdict_raft_log::NodeId;
-use verdict_server::Node;
 
 use self::machines::{Machine, address};
 pub(crate) use self::replacement::replace_node;

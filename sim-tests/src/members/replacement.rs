@@ -24,9 +24,7 @@ pub(crate) async fn replace_node(world: Arc<World>) {
     let (mut random, admin) = (stream(shared.plan.seed, "replacement"), shared.verdict(Host::Admin));
     sleep(random.random_range(Duration::ZERO..=shared.plan.length / 2)).await;
     // A node that has lost its data needs all other members.
-    while !admin.node_version().await.is_ok_and(|it| it.cluster_version >= Some(5))
-        || shared.damaged_node.lock().is_some()
-    {
+    while !admin.node_version().await.is_ok_and(|it| it.cluster_version > 0) || shared.damaged_node.lock().is_some() {
         sleep(PAUSE).await;
     }
     if shared.registry.is_closing() || shared.has_outage() {

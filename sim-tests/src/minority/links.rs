@@ -10,10 +10,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::sleep;
+use verdict_engine::{Participants, Transport};
 use verdict_participant::ResourceManager;
 use verdict_protocol::ResourceName;
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
-use verdict_server::{Participants, Transport};
 
 use crate::script_services::Services;
 

@@ -13,9 +13,9 @@ use madsim::{
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use verdict_client::{Outcome, ResourceName, Verdict, Xid};
+use verdict_engine::{Options, ParticipantAddress};
 use verdict_participant::{ParticipantOptions, Participants};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
-use verdict_server::{Options, ParticipantAddress};
 
 use self::links::{Links, Network};
 use crate::{

@@ -16,7 +16,7 @@ use std::{
 
 use clap::ValueEnum;
 use rand::{RngExt as _, rngs::StdRng};
-use verdict_protocol::{ClusterVersion, Rules, internal::CACHED_BLOCKS};
+use verdict_protocol::{CACHED_BLOCKS, Rules};
 
 use self::clocks::skews;
 pub use self::{
@@ -148,9 +148,8 @@ pub struct Plan {
     pub has_operator: bool,
     /// It has one kind of fault, which always affects the leader and lasts nine seconds.
     pub is_focused: bool,
-    /// The cluster starts at a released version, and an admin upgrades it.
+    /// The cluster starts at the lowest version that it serves, and an admin upgrades it.
     pub upgrades: bool,
-    pub first_version: ClusterVersion,
     /// Whether the last database is an `xa` resource, which two instances of an application serve.
     pub has_xa: bool,
     /// Whether nodes offer the stream of calls.
@@ -211,8 +210,8 @@ impl Plan {
         let skewed_node = random.random_range(1..=nodes);
         let upgrades = !fault_free && stream(seed, "upgrades").random_bool(0.3);
         let features = &mut stream(seed, "features");
-        let released = *pick(features, &[ClusterVersion::V4, ClusterVersion::V6, ClusterVersion::V5]);
-        let first_version = if upgrades { released } else { ClusterVersion::HIGHEST };
+        // Without this draw, the recorded seeds would give other plans.
+        pick(features, &[(); 3]);
         let is_strict = features.random_bool(if faults.contains_key(&Fault::PutBackFolder) { 0.3 } else { 0.03 });
         let mut plan = Self {
             seed,
@@ -245,9 +244,8 @@ impl Plan {
             has_watcher: watching.random_bool(0.5),
             watch_buffer: *pick(watching, &[30, 300, 50_000]),
             upgrades,
-            first_version,
             is_strict,
-            has_xa: features.random_bool(0.3) && first_version > ClusterVersion::V4,
+            has_xa: features.random_bool(0.3),
             multiplexes: features.random_bool(0.4),
             has_tenant: features.random_bool(0.2) && !fault_free,
             has_web_sagas: features.random_bool(0.35),
@@ -289,7 +287,6 @@ impl Plan {
             participant_faults: ParticipantFaults::default(),
             upgrades: false,
             is_strict: false,
-            first_version: ClusterVersion::HIGHEST,
             loses_cluster: false,
             bad_sagas: 0,
             ..self.clone()

@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_client::{Verdict, Xid, wire::millis};
+use verdict_engine::{DatabaseOptions, Options, ParticipantAddress};
 use verdict_proto::v1::{PauseCommitsRequest, ResumeCommitsRequest};
 use verdict_raft_log::{
     NodeId,
     files::{Spawn, testing::SimDisk},
 };
-use verdict_server::{Compatibility, DatabaseOptions, Options, ParticipantAddress};
 
 use crate::{
     failovers::{
@@ -80,7 +80,7 @@ impl World {
                 let log = (own_disk.clone(), Spawn::Task { write: Duration::ZERO, sync });
                 let drivers = databases.iter().map(|(it, address)| (it.clone(), Arc::new(Driver::new(address)) as _));
                 let outside = (drivers.collect(), None);
-                serve_node_with(options.clone(), Compatibility::default(), log, Arc::clone(&links) as _, outside)
+                serve_node_with(options.clone(), log, Arc::clone(&links) as _, outside)
             };
             (Handle::current().create_node().ip(node_address(node).ip()).init(serve).build(), disk)
         });

@@ -8,6 +8,7 @@ use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use tonic::transport::Server;
 use verdict_client::{CallError, SagaOutcome, SagaStep, Verdict};
+use verdict_engine::{GrpcTransport, Options, ParticipantAddress};
 use verdict_participant::{
     InquiryOptions, ParticipantOptions, Participants, Reservation, ResourceManager,
     memory::{Memory, MemoryService},
@@ -15,7 +16,6 @@ use verdict_participant::{
 use verdict_proto::v1::participant_server::ParticipantServer;
 use verdict_protocol::{BranchId, Outcome, Reason, Xid};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
-use verdict_server::{GrpcTransport, Options, ParticipantAddress};
 
 use crate::{
     addresses::resource_name,

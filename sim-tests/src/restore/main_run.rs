@@ -15,13 +15,13 @@ use verdict_client::{
     Clock as _, Verdict,
     wire::{FromWire as _, ToWire as _},
 };
+use verdict_engine::backup::restore_node;
 use verdict_proto::v1::{AdvanceRestoreRequest, ListFrozenRequest, ThawRequest, restore_status::Stage};
 use verdict_protocol::{Backup, BranchId, Ledger, Outcome, RestorePlan, Secret, State, Vote, Xid};
 use verdict_raft_log::{
     NodeId,
     files::{Disk, testing::SimDisk},
 };
-use verdict_server::backup::restore_node;
 
 use super::{close, note, pause, settle_proven};
 use crate::{

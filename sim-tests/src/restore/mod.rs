@@ -16,6 +16,7 @@ use verdict_client::{
     CallError, Clock as _, Instruction, Stamp, Verdict,
     wire::{FromWire as _, ToWire as _},
 };
+use verdict_engine::backup::{read_survivor, restore_node};
 use verdict_participant::{ResourceManager as _, Settle, memory::Memory};
 use verdict_proto::v1::{
     AdvanceRestoreRequest, CloseRestoreRequest, ListFrozenRequest, ReviewRequest, ScanRecordsRequest, ThawRequest,
@@ -26,7 +27,6 @@ use verdict_raft_log::{
     NodeId,
     files::{Disk, testing::SimDisk},
 };
-use verdict_server::{backup::restore_node, internal::read_survivor};
 
 use self::machines::{Answers, Bookings, GRACE_MS, RESTORED, SKEW_MS, book};
 pub(crate) use self::main_run::{NODE_AFTER_LOSS, lose_and_restore, take_backups};

@@ -11,9 +11,9 @@ use madsim::runtime::{Handle, NodeHandle};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_client::{CallError, SagaStep, Transaction, Verdict};
+use verdict_engine::{Options, ParticipantAddress};
 use verdict_participant::{TransactionHandler, TransactionStep};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
-use verdict_server::{Options, ParticipantAddress};
 
 use crate::{
     script_nodes::{connect, node_address, serve_node},

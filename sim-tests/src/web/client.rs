@@ -14,14 +14,14 @@ use bytes::Bytes;
 use http::StatusCode;
 use rand::RngExt as _;
 use tokio::time::sleep;
-use verdict_participant::NotAnswered;
-use verdict_protocol::{BranchId, ResourceName, Xid, internal::KeyForm};
-use verdict_server::{
+use verdict_engine::{
     WebReply, WebService, WebStep,
     internal::{
         Answers, Attempt, Body, Bounds, Heard, Meaning, Shape, Target, WebClient, WebRequest, WebResponse, WebRules,
     },
 };
+use verdict_participant::NotAnswered;
+use verdict_protocol::{BranchId, KeyForm, ResourceName, Xid};
 
 use super::{
     plan::{Kind, LONG_LIMIT, Outage},

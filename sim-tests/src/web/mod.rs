@@ -20,9 +20,9 @@ use madsim::{
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use verdict_client::{ListQuery, SagaOutcome, Signal, StartedSaga, Verdict, wire::FromWire as _};
+use verdict_engine::{Options, ParticipantAddress};
 use verdict_protocol::{BranchId, Xid};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
-use verdict_server::{Options, ParticipantAddress};
 
 use self::{
     aborts::Aborts,

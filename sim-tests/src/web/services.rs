@@ -15,12 +15,12 @@ use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
 };
+use verdict_engine::{Participants, Transport, WebService};
 use verdict_participant::{
     Journal, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted, memory::Memory,
 };
 use verdict_protocol::{BranchId, Conclusion, Reason, ResourceName, StepOutput, Xid};
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{Participants, Transport, WebService};
 
 use super::{
     client::{Requests, WebResource},

@@ -4,12 +4,12 @@ use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::sleep;
+use verdict_engine::Databases;
 use verdict_participant::{
     NotAnswered,
     xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, XaDatabase, XaOutcome},
 };
 use verdict_protocol::{BranchId, ClusterId, Outcome, Settlement};
-use verdict_server::Databases;
 
 use super::links::LOST_CALL_TIMEOUT;
 use crate::{

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tonic::{Request, Response, Status, Streaming};
+use verdict_engine::internal::CallMonitor;
 use verdict_proto::v1::{CallFrame, ReplyFrame, multiplexer_server::Multiplexer};
-use verdict_server::internal::CallMonitor;
 
 use super::faulty_service::{FaultyService, Frames, carry_stream, sender};
 use crate::{history::EventKind, plan::Host, situations};

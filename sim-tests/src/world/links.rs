@@ -16,10 +16,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
+use verdict_engine::{GrpcTransport, Participants, Transport, WebService};
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_protocol::{BranchId, Conclusion, ResourceName, Vote, Xid};
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
-use verdict_server::{GrpcTransport, Participants, Transport, WebService};
 
 use crate::{
     addresses::participant_of,

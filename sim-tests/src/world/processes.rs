@@ -13,6 +13,10 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::time::timeout;
 use tonic::transport::Server;
 use verdict_client::{Clock, wire::millis, with_causes};
+use verdict_engine::{
+    DatabaseOptions, Environment, Membership, Node, Options, ParticipantAddress, Services,
+    internal::{multiplexer, set_cached_blocks},
+};
 use verdict_participant::{InquiryOptions, ParticipantOptions, Participants, ResourceManager};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
@@ -26,10 +30,6 @@ use verdict_proto::{
 use verdict_raft_log::{
     NodeId,
     files::{Disk, Spawn},
-};
-use verdict_server::{
-    Compatibility, DatabaseOptions, Environment, Membership, Node, Options, ParticipantAddress, Services,
-    internal::{multiplexer, set_cached_blocks},
 };
 
 use super::{
@@ -139,11 +139,11 @@ pub(super) async fn node(shared: Arc<Shared>, node: u64) {
         flaw: plan.flaw,
         log_observer: log_observer.clone(),
     };
-    let (mut compatibility, mut membership) = (Compatibility::default(), Membership::default());
-    compatibility.initial_version = plan.first_version;
+    let mut membership = Membership::default();
+    membership.forms_lowest_version = plan.upgrades;
     (membership.strict_restart, membership.join) = (plan.is_strict, join_addresses(&shared, node));
     let environment = environment(&shared, node, Arc::new(disk));
-    let started = match Node::start_member(options(&shared, node), compatibility, membership, environment).await {
+    let started = match Node::start_member(options(&shared, node), membership, environment).await {
         Ok(started) => started,
         Err(error) => return history.record(host, EventKind::StartFailed(with_causes(&error))),
     };

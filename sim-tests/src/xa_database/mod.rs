@@ -223,6 +223,7 @@ impl SimDatabase {
             Reservation::Refused(reason) => Ok((Voted::refused(reason), Bytes::new())),
             Reservation::ReadOnly => Ok((Voted::READ_ONLY, Bytes::new())),
             Reservation::Unavailable(why) => Err(NotAnswered::unavailable(why)),
+            Reservation::NoRecord => unreachable!("only a journal has it"),
             Reservation::Reserved | Reservation::Done(_) => {
                 let state = &mut *self.state();
                 state.last_number += 1;

@@ -3,8 +3,8 @@
 import re
 
 from .markdown import prose, sentences, table
-from .proto import Definition, parse
-from .source import ROOT, SourceError, check_described, find_one, read_texts
+from .proto import Definition, read_definitions
+from .source import ROOT, check_described, find_one, read_texts
 
 FOLDER = "proto/proto/verdict/v1"
 
@@ -13,17 +13,9 @@ def link(heading: str) -> str:
     return f"[{heading}](#{heading.lower().replace('.', '').replace(' ', '-')})"
 
 
-def link_types(text: str, scope: str, definitions: dict[str, Definition]) -> str:
-    """Links the names in a type such as `repeated Branch`. As in Protobuf, the innermost definition counts."""
-
-    def resolve(found: re.Match[str]) -> str:
-        parts = scope.split(".")
-        for depth in range(len(parts), -1, -1):
-            if (name := ".".join([*parts[:depth], found[0]])) in definitions:
-                return link(name)
-        raise SourceError(f"{scope} uses {found[0]}, which no file in {FOLDER} defines")
-
-    return re.sub(r"[A-Z][\w.]*", resolve, text.replace("<", "\\<"))
+def link_types(text: str) -> str:
+    """Links the names in a type such as `repeated Branch`."""
+    return re.sub(r"[A-Z][\w.]*", lambda found: link(found[0]), text.replace("<", "\\<"))
 
 
 def convert_comment(comment: str) -> str:
@@ -31,10 +23,10 @@ def convert_comment(comment: str) -> str:
     return prose(re.sub(r"(`[^`]*`)|\b[A-Z]\w+\.\w+", lambda found: found[1] or f"`{found[0]}`", comment))
 
 
-def describe(definition: Definition, definitions: dict[str, Definition]) -> list[str]:
+def describe(definition: Definition) -> list[str]:
     rows = []
     for member in definition.members:
-        types = [link_types(each, definition.name, definitions) for each in member.types]
+        types = [link_types(each) for each in member.types]
         meaning = sentences(member.oneof and f"In the oneof `{member.oneof}`", convert_comment(member.comment))
         rows.append([f"`{member.name}`", *types, member.number, meaning])
     columns = {"service": ["Call", "Request", "Reply"], "message": ["Field", "Type"], "enum": ["Value"]}
@@ -51,7 +43,7 @@ def general_rules(title: str) -> list[str]:
 
 def render() -> list[str]:
     files = sorted(path.name for path in (ROOT / FOLDER).glob("*.proto"))
-    definitions = {each.name: each for file in files for each in parse(f"{FOLDER}/{file}")}
+    definitions = {each.name: each for each in read_definitions()}
     services = {name for name, each in definitions.items() if each.kind == "service"}
     groups = read_texts("grpc_api")
     check_described("services", services, [name for group in groups.values() for name in group["services"]], "grpc_api")
@@ -68,8 +60,8 @@ def render() -> list[str]:
     for title, group in groups.items():
         blocks += [f"## {title}", group["text"]]
         for name in group["services"]:
-            blocks += describe(definitions[name], definitions)
+            blocks += describe(definitions[name])
     blocks.append("## Messages and enums")
     for name in sorted(definitions.keys() - services):
-        blocks += describe(definitions[name], definitions)
+        blocks += describe(definitions[name])
     return blocks

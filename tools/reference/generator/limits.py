@@ -10,7 +10,7 @@ from .markdown import table
 from .source import ROOT, SourceError, check_described, evaluate, find_one, read, read_texts, rust_files
 
 # Code that limits nothing in the product.
-SKIPPED = re.compile(r"/(demo|testkit|compat|released|tests)/|/(deprecated|tests)\.rs$")
+SKIPPED = re.compile(r"/(demo|testkit|tests)/|/tests\.rs$")
 CONSTANT = re.compile(r"^ *(?:pub\S* )?const ((?:\w+_)?(?:MAX|LONGEST)(?:_\w+)?): [^=]+=\s+([^;]+);", re.MULTILINE)
 
 

@@ -8,7 +8,7 @@ from .program import running_node
 from .source import ROOT
 
 FOLDER = ROOT / "docs/reference"
-COMMAND = "python3 tools/reference/generate.py"
+COMMAND = "target/python/bin/python tools/reference/generate.py"
 NOTICE = f"<!-- Generated from the code and tools/reference/generator. To update: {COMMAND} target/debug/verdict -->"
 
 

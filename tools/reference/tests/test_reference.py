@@ -4,14 +4,17 @@ Usage: python test_reference.py PATH_OF_THE_VERDICT_BINARY
 """
 
 import difflib
+import shutil
 import sys
+import tempfile
 import unittest
+from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from generator import commands, configuration, errors, grpc_api, limits, metrics
+from generator import commands, configuration, errors, grpc_api, limits, metrics, proto
 from generator.pages import COMMAND, FOLDER, render_pages
 from generator.source import ROOT, SourceError
 
@@ -25,6 +28,17 @@ def edited(path, old, new):
         return text.replace(old, new, 1) if file == ROOT / path else text
 
     return mock.patch.object(Path, "read_text", read)
+
+
+@contextmanager
+def edited_for_protoc(old, new):
+    """Gives protoc a verdict.proto with `new` in the place of the first `old`."""
+    with tempfile.TemporaryDirectory() as folder:
+        shutil.copytree(proto.IMPORT_ROOT, folder, dirs_exist_ok=True)
+        file = Path(folder, "verdict/v1/verdict.proto")
+        file.write_text(file.read_text("utf-8").replace(old, new, 1), "utf-8")
+        with mock.patch.object(proto, "IMPORT_ROOT", Path(folder)):
+            yield
 
 
 class Pages(unittest.TestCase):
@@ -64,17 +78,21 @@ class NothingIsOmitted(unittest.TestCase):
                 errors.render()
 
     def test_new_service(self):
-        with edited(errors.PROTO, "service Holds {", "service New {}\nservice Holds {"):
+        with edited_for_protoc("service Holds {", "service New {}\nservice Holds {"):
             with self.assertRaisesRegex(SourceError, "grpc_api.toml: add New$"):
                 grpc_api.render()
 
     def test_new_call(self):
-        with edited(errors.PROTO, "service Holds {", "service Holds {\n// Text.\nrpc New(Gap) returns (stream Mark);"):
+        with edited_for_protoc("service Holds {", "service Holds {\n// Text.\nrpc New(Gap) returns (stream Mark);"):
             self.assertIn("| `New` | [Gap](#gap) | stream [Mark](#mark) | Text. |", "\n".join(grpc_api.render()))
 
-    def test_field_of_an_unknown_form(self):
-        with edited(errors.PROTO, "bytes xid = 1;", "bytes xid = 1 [deprecated = true];"):
-            with self.assertRaisesRegex(SourceError, "unknown form"):
+    def test_field_with_an_option(self):
+        with edited_for_protoc("message Gap {", "message Gap {\n// Text.\nMark new = 99 [deprecated = true];"):
+            self.assertIn("| `new` | [Mark](#mark) | 99 | Text. |", "\n".join(grpc_api.render()))
+
+    def test_field_of_an_unknown_type(self):
+        with edited_for_protoc("message Gap {", "message Gap {\nMissing new = 99;"):
+            with self.assertRaisesRegex(SourceError, '"Missing" is not defined'):
                 grpc_api.render()
 
     def test_unlisted_metric(self):

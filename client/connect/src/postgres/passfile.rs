@@ -10,12 +10,12 @@ pub(super) fn read(path: &Path) -> Result<String, ConnectError> {
     if fs::metadata(path).is_ok_and(|file| file.permissions().mode() & 0o037 != 0) {
         return Err(unusable("other users have access to it: run chmod 600".to_owned()));
     }
-    fs::read_to_string(path).map_err(|error| unusable(error.to_string()))
+    verdict_types::read_text(path).map_err(|error| unusable(error.to_string()))
 }
 
 /// The password of the first line that matches host, port, database and user.
 pub(super) fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
-    text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#')).find_map(|mut line| {
+    text.lines().filter(|line| !line.starts_with('#')).find_map(|mut line| {
         let matches = wanted.iter().all(|wanted| {
             let is_any = line.starts_with("*:");
             take_field(&mut line) == *wanted || is_any

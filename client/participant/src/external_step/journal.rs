@@ -18,7 +18,6 @@ use crate::{
 /// What [`Journal`] records for a value with this number.
 pub(super) const DONE: u32 = 0;
 pub(super) const REFUSED: u32 = 1;
-pub(super) const NO_RECORD: &str = "the provider's answer is not recorded";
 
 /// The handler of the branch table of an [`ExternalStep`](super::ExternalStep). It only records.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,7 +34,7 @@ impl Journal {
                 let reason = v1::Reason::decode(value.as_slice()).ok().and_then(|it| Reason::from_wire(it).ok());
                 Reservation::Refused(reason.unwrap_or_else(cancelled))
             }
-            _ => Reservation::Unavailable(NO_RECORD.to_owned()),
+            _ => Reservation::NoRecord,
         }
     }
 }

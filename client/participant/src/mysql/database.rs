@@ -1,6 +1,7 @@
 //! Implements [`XaDatabase`] for MariaDB and MySQL.
 
 mod failovers;
+mod probes;
 mod sessions;
 
 use std::{
@@ -18,8 +19,10 @@ use verdict_types::{BranchId, BranchNumber, ClusterId, Outcome, ResourceName, Xi
 use super::{
     super::{
         MAX_DEAD_CONNECTIONS,
+        driver::Connection as _,
         driver::mysql::{
             SET_UP_SESSION,
+            evidence::DETACHED,
             finishing::{Finisher, NOT_LISTED, RecoveredRow, with_timeout},
             kept_writes::check_engines,
             location::locate,
@@ -98,9 +101,6 @@ impl Database {
 
     /// Returns a working connection with autocommit on.
     pub(super) async fn working_connection(&self) -> Result<(Conn, EvidenceTable), NotAnswered> {
-        // Without a reset, an application that shares the pool would inherit the lock timeout.
-        let set_up =
-            |it: &Conn| if it.opts().pool_opts().reset_connection() { SET_UP_SESSION } else { "SET autocommit = 1" };
         let (connection, table, _) = self.connect_and_query(set_up, "can't set up a session").await?;
         Ok((connection, table))
     }
@@ -140,6 +140,14 @@ impl Database {
             swept.map_err(|error| unavailable("can't delete old rows of verdict_branches", error))
         })
         .await
+    }
+
+    /// A branch that had left its session before it voted cannot meet a disconnect, so one packet ends it.
+    async fn end_detached(&self, name: BranchName, outcome: Outcome) -> Result<(), Error> {
+        let mut connection = self.connect().await?;
+        let end = XaName::new(&self.resource, name).end_statement(outcome);
+        let statements = format!("{}; {end}", set_up(&connection));
+        connection.run(&statements).await
     }
 
     fn finisher(&self) -> Finisher<'_, Self> {
@@ -213,6 +221,11 @@ impl Database {
         }
         Ok(found)
     }
+}
+
+/// Without a reset, an application that shares the pool would inherit the lock timeout.
+fn set_up(connection: &Conn) -> &'static str {
+    if connection.opts().pool_opts().reset_connection() { SET_UP_SESSION } else { "SET autocommit = 1" }
 }
 
 const MISSING_TABLE: &str = "is missing, or this user may not read it: run the SQL that `verdict schema mariadb transactions \
@@ -411,10 +424,17 @@ impl XaDatabase for Database {
     }
 
     /// The application usually settles the branch first, in the session that prepared it. A session that stays idle is
-    /// killed. The branch's own row names that session, so `evidence` need not be trusted.
-    async fn finish(&self, name: BranchName, outcome: Outcome, _: &[u8]) -> Result<Finished, NotAnswered> {
+    /// killed. The branch's own row names that session, so `evidence` need not be trusted for that.
+    async fn finish(&self, name: BranchName, outcome: Outcome, evidence: &[u8]) -> Result<Finished, NotAnswered> {
         let finisher = self.finisher();
-        while_running(finisher.finish_branch(name, outcome, HUNG_AFTER), || finisher.is_ending(name)).await
+        let finish = async {
+            let is_detached = evidence.starts_with(format!("{DETACHED}@").as_bytes());
+            if is_detached && self.end_detached(name, outcome).await.is_ok() {
+                return Ok(Finished::Done);
+            }
+            finisher.finish_branch(name, outcome, HUNG_AFTER).await
+        };
+        while_running(finish, || finisher.is_ending(name)).await
     }
 
     async fn xa_outcome(&self, name: BranchName, _: &[u8]) -> Result<XaOutcome, NotAnswered> {

@@ -189,6 +189,13 @@ impl XaDatabase for Database {
             .map(Some)
     }
 
+    async fn required_login(&self) -> Result<Option<String>, NotAnswered> {
+        let limited = "SELECT rolname FROM pg_roles WHERE rolname = current_user AND NOT rolsuper";
+        let rows =
+            self.ask(|| "can't read its role".to_owned(), async |client| query_rows(client, limited).await).await?;
+        Ok(rows.first().and_then(|row| row.get(0)).map(str::to_owned))
+    }
+
     async fn check(&self) -> Result<Vec<CheckResult>, NotAnswered> {
         let mut findings = self
             .ask(|| "can't read its settings".to_owned(), async |client| check(&mut client.as_client()).await)

@@ -37,6 +37,12 @@ pub struct Agent<D: ?Sized> {
     database: Arc<D>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OnBehalfOf {
+    Application,
+    Cluster,
+}
+
 #[derive(Debug, Default)]
 struct AgentState {
     fence: Fence,
@@ -174,6 +180,15 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         Ok(ended)
     }
 
+    /// Ends a branch in the place of the application that has just sent its vote with Commit.
+    ///
+    /// The application would act on the same reply, whichever incarnation of the cluster it comes from. So this does not
+    /// read the incarnation.
+    #[doc(hidden)]
+    pub async fn settle_for_application(&self, request: Settle, outcome: Outcome) -> Result<Settled, NotAnswered> {
+        self.settle(request, outcome, OnBehalfOf::Application).await
+    }
+
     fn admit(&self, stamp: &Stamp, branch: BranchId, purpose: Purpose) -> Result<BranchName, NotAnswered> {
         self.state.lock().fence.admit(stamp, purpose)?;
         Ok(BranchName { cluster: stamp.cluster, branch })
@@ -198,11 +213,13 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         self.endings.run(turn, Box::pin(async move { database.finish(name, outcome, &evidence).await })).await
     }
 
-    async fn settle(&self, request: Settle, outcome: Outcome) -> Result<Settled, NotAnswered> {
+    async fn settle(&self, request: Settle, outcome: Outcome, behalf: OnBehalfOf) -> Result<Settled, NotAnswered> {
         let name = self.admit(&request.stamp, request.branch, Purpose::Outcome)?;
         let listed = self.state.lock().listed_evidence(&request, outcome);
         let turn = self.endings.take_turn(request.branch).await?;
-        self.check_incarnation(&request.stamp).await?;
+        if behalf == OnBehalfOf::Cluster {
+            self.check_incarnation(&request.stamp).await?;
+        }
         let evidence = if request.payload.is_empty() { &listed } else { &request.payload };
         let finished = self.finish(&turn, name, outcome, evidence).await?;
         match settlement_after_finish(name, outcome, finished) {
@@ -286,11 +303,11 @@ impl<D: XaDatabase + ?Sized> ResourceManager for Agent<D> {
     }
 
     async fn commit(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        self.settle(request, Outcome::Committed).await
+        self.settle(request, Outcome::Committed, OnBehalfOf::Cluster).await
     }
 
     async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        self.settle(request, Outcome::Aborted).await
+        self.settle(request, Outcome::Aborted, OnBehalfOf::Cluster).await
     }
 
     /// Never commits, because an agent has no work to do.
@@ -320,11 +337,6 @@ impl<D: XaDatabase + ?Sized> ResourceManager for Agent<D> {
             now - *seen_at < KEEP_EVIDENCE
         });
         Ok(prepared.into_iter().map(|listed| listed.branch).collect())
-    }
-
-    // A wrapper written for 0.1.0 forwards the old name, whose default would allow the rollback.
-    fn presumes(&self) -> bool {
-        self.allows_presumed_abort()
     }
 
     fn allows_presumed_abort(&self) -> bool {

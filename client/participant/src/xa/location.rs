@@ -66,7 +66,7 @@ impl LocationCheck {
         let was_allowed = self.answers.lock().iter().any(|(known, _)| known == location);
         let ask_again = match self
             .verdict
-            .check_database(&self.resource, &location.database, &location.server, self.agent)
+            .check_database(&self.resource, &location.database, &location.server, &location.login, self.agent)
             .await
         {
             Ok(DatabaseCheck::Same) => {

@@ -76,6 +76,8 @@ pub struct Location {
     pub server: String,
     /// Whether names of databases that differ only in case mean the same database on that server.
     pub ignores_case: bool,
+    /// The role that owns the connection's prepared branches. Empty if any user may end them.
+    pub login: String,
 }
 
 impl fmt::Display for Location {
@@ -202,6 +204,12 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotAnswered`] if the database is unreachable.
     async fn locate(&self) -> Result<Option<Location>, NotAnswered> {
+        Ok(None)
+    }
+
+    /// The only [`Location::login`] whose branches it may end, if there is such a limit.
+    #[doc(hidden)]
+    async fn required_login(&self) -> Result<Option<String>, NotAnswered> {
         Ok(None)
     }
 
@@ -333,17 +341,5 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// Whether this evidence may match a transaction of another database. The agent then uses it only at the expected one.
     fn is_ambiguous_evidence(&self, _evidence: &[u8]) -> bool {
         false
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `xa_outcome`")]
-    async fn fate(&self, name: BranchName, evidence: &[u8]) -> Result<XaOutcome, NotAnswered> {
-        self.xa_outcome(name, evidence).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_prepared`")]
-    async fn holds(&self, name: BranchName) -> Result<bool, NotAnswered> {
-        self.is_prepared(name).await
     }
 }

@@ -40,7 +40,7 @@ async fn branches_are_prepared_and_settled_and_their_votes_carry_evidence() {
     for branch in bank.node.committed_branches() {
         assert_eq!(branch.vote(), v1::Vote::Prepared);
         let evidence = String::from_utf8(branch.payload.to_vec()).unwrap();
-        assert!(evidence.ends_with("/1"), "expected timeline 1: {evidence}");
+        assert!(evidence.contains("/1+"), "expected timeline 1: {evidence}");
     }
     assert!(matches!(first.connection().await, Err(PostgresError::SessionEnded { .. })));
     drop((first, second, transfer));

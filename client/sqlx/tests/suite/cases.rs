@@ -416,3 +416,22 @@ async fn the_outbox_and_the_inbox_work_in_transactions_and_branches() -> Fallibl
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_called_service_frees_its_connection_and_ends_with_its_caller() -> Fallible {
+    let app = App::start(1).await?;
+    for (commits, balance) in [(false, 100), (true, 101)] {
+        let result = app.verdict.atomic(async |tx| {
+            let call = tx.call("bank").await?;
+            let request = app.verdict.join(&call.headers()).await?.ok_or("no context")?;
+            request.run(app.verdict.atomic(async |tx| app.deposit(tx).await)).await.ok_or("too late")??;
+            call.end(request.prepare().await.ok().as_ref()).await?;
+            app.check_pool().await?;
+            if commits { Ok(()) } else { Err("not wanted".into()) }
+        });
+        assert_eq!(result.await.err().map(|error| error.to_string()), (!commits).then(|| "not wanted".to_owned()));
+        assert_eq!(app.balance().await?, balance);
+        app.wait_for_prepared(0).await?;
+    }
+    Ok(())
+}

@@ -19,8 +19,8 @@ type Name struct {
 	Resource string
 	// IsShown means that the open branch shows its transaction in the database. The cluster may then cancel its statements.
 	IsShown bool
-	// SendsOrigin means that its vote says where in the database it was prepared.
-	SendsOrigin bool
+	// IsOfService means that a called service prepares the branch, and leaves its end to the cluster.
+	IsOfService bool
 }
 
 // An Ending is what a session has shown about the end of its prepared branch.
@@ -57,6 +57,8 @@ type Branch struct {
 	Vote *pb.Branch
 	// Cause is the error behind a refusal.
 	Cause error
+	// Shared is for the statements that come through a joining pool.
+	Shared *Shared
 
 	name     Name
 	protocol protocol
@@ -83,7 +85,11 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 	}
 	b := &Branch{name: name, isKeeping: name.IsShown}
 	var err error
-	b.session, err = p.Take(ctx, func(s Session) error {
+	acquire := p.acquire
+	if name.IsOfService {
+		acquire = p.acquireBriefly
+	}
+	b.session, err = p.take(ctx, acquire, func(s Session) error {
 		location, err := p.locateOnce(ctx, s)
 		if err == nil {
 			err = verify(location)
@@ -95,8 +101,7 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 			b.protocol = &postgresBranch{Session: s, pool: p, gid: name.gid(), name: name, location: location}
 		} else {
 			b.protocol = &mysqlBranch{
-				Session: s, pool: p, key: name.xaKey(), location: location, isReadOnly: options.ReadOnly, isNamed: name.IsShown,
-				sendsOrigin: name.SendsOrigin,
+				Session: s, pool: p, name: name, key: name.xaKey(), location: location, isReadOnly: options.ReadOnly, isNamed: name.IsShown,
 			}
 		}
 		b.Tx, err = b.protocol.begin(ctx, strings.Join(modes, ", "))
@@ -105,6 +110,7 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 	if err != nil {
 		return nil, err
 	}
+	b.Shared = newShared(b.Tx, b.session.guarding())
 	return b, nil
 }
 

@@ -52,7 +52,7 @@ func (s scripted) Run(_ context.Context, statements ...string) (Rows, error) {
 func TestEvidence(t *testing.T) {
 	for _, v := range vectors.Read[[]struct{ Transaction, System, Timeline, Position, Payload string }](t, "evidence") {
 		replies := map[string]Rows{selectState: {{"open", v.Transaction, "", v.Position}}, selectIdentity: {{v.System, v.Timeline}}}
-		b := &postgresBranch{Session: scripted{replies: replies}, pool: &Pool{}, name: Name{SendsOrigin: true}}
+		b := &postgresBranch{Session: scripted{replies: replies}, pool: &Pool{}}
 		b.check(t.Context())
 		if _, evidence, _ := b.prepare(t.Context()); evidence != v.Payload {
 			t.Errorf("%+v: %s", v, evidence)

@@ -107,9 +107,10 @@ func IsConflict(err error) bool {
 	return hasState(err, "40001", "40P01") || HasNumber(err, changedAfterSnapshot)
 }
 
-// IsContention reports a conflict, or a lock that a statement did not get.
+// IsContention reports a conflict, or a lock or connection that a statement did not get.
 func IsContention(err error) bool {
-	return IsConflict(err) || hasState(err, "55P03") || HasNumber(err, lockWaitTimeout, lockNotAvailable)
+	return IsConflict(err) || hasState(err, "55P03") || HasNumber(err, lockWaitTimeout, lockNotAvailable) ||
+		errors.Is(err, errPoolIsFull)
 }
 
 // IsInterruption reports a cancelled statement or a lost connection, unless the application's context is the cause.

@@ -19,6 +19,10 @@ type guard struct {
 	fault    error
 	// Whether a statement was seen to change rows.
 	hasWritten atomic.Bool
+	// How many statements the application has asked for.
+	statements atomic.Int64
+	// The latest error that a new transaction may not meet.
+	transient atomic.Pointer[error]
 }
 
 // fail records the first fault, unless that is nil. It returns why no statement may run, if there is a reason.
@@ -39,6 +43,7 @@ func (g *guard) refuse(what string) error {
 }
 
 func (g *guard) admit(sql string) error {
+	g.statements.Add(1)
 	if sqltext.ControlsTransaction(sql, g.isPostgres) {
 		return g.refuse("a statement such as BEGIN, COMMIT or ROLLBACK")
 	}
@@ -63,6 +68,9 @@ func (g *guard) noticeQuery(sql string) {
 func (g *guard) observe(err error) error {
 	if HasNumber(err, deadlock, changedAfterSnapshot) {
 		g.fail(err)
+	}
+	if err != nil && (IsContention(err) || IsInterruption(err)) {
+		g.transient.Store(&err)
 	}
 	return err
 }

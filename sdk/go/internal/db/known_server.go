@@ -29,9 +29,9 @@ type knownServer struct {
 
 // selectEvidence returns statements whose only value is the payload of the branch. They fail unless the transaction is the
 // branch's own, has written, has its login role, and runs on this server.
-func (s *knownServer) selectEvidence(hasPosition bool) string {
+func (s *knownServer) selectEvidence() string {
 	position := ""
-	if hasPosition && s.startedMs != "" {
+	if s.startedMs != "" {
 		position = ", '+', pg_current_wal_insert_lsn() - '0/0', '-" + s.startedMs + "'"
 	}
 	return "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL " +
@@ -53,7 +53,7 @@ func (b *postgresBranch) checkAndPrepare(ctx context.Context) (evidence string, 
 	if server == nil || server.location != b.location || conn == nil || conn.TxStatus() != 'T' || ctx.Err() != nil {
 		return "", errWrongAssumption
 	}
-	rows, err := runBatch(ctx, conn, b.afterWork(server.selectEvidence(b.name.SendsOrigin), "PREPARE TRANSACTION "+b.gid))
+	rows, err := runBatch(ctx, conn, b.afterWork(server.selectEvidence(), "PREPARE TRANSACTION "+b.gid))
 	if hasState(err, "42704") && strings.Contains(err.Error(), wrongAssumption) {
 		if _, err = b.Run(ctx, "ROLLBACK TO SAVEPOINT verdict_checks"); err == nil {
 			err = errWrongAssumption

@@ -21,18 +21,21 @@ var evidenceSchema string
 
 // xaKey returns the gtrid and the bqual as two literals.
 func (n Name) xaKey() string {
-	return fmt.Sprintf("X'%x%x',X'%08x%x'", n.Cluster, n.XID[:], n.Number, n.Resource)
+	return n.gtrid() + "," + n.bqual()
 }
+
+func (n Name) gtrid() string { return fmt.Sprintf("X'%x%x'", n.Cluster, n.XID[:]) }
+
+func (n Name) bqual() string { return fmt.Sprintf("X'%08x%x'", n.Number, n.Resource) }
 
 // A mysqlBranch writes a row into verdict_branches, which shows its session, and later whether it was committed.
 type mysqlBranch struct {
 	Session
 	pool       *Pool
+	name       Name
 	key        string
 	location   Location
 	isReadOnly bool
-	// Whether the evidence names the server.
-	sendsOrigin bool
 	// A named branch tries to write its row at the start.
 	isNamed, hasRow bool
 	// Whether XA END has succeeded. It fails after a deadlock.
@@ -121,16 +124,16 @@ func (b *mysqlBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 		if b.hasRow {
 			statements = statements[1:]
 		}
+		if b.location.isMariaDB && b.name.IsOfService {
+			statements = b.releasing(statements)
+		}
 		if b.location.isMariaDB {
 			statements = []string{compound(statements...)}
 		}
 		// The server shows in no other way that a transaction is read-only.
 		if _, err := b.Run(ctx, statements...); !HasNumber(err, readOnlyTransaction) {
 			b.hasEnded = err == nil
-			evidence := b.location.connectionID
-			if b.sendsOrigin {
-				evidence += "@" + b.location.Server
-			}
+			evidence := b.location.connectionID + "@" + b.location.Server
 			return pb.Vote_PREPARED, evidence, err
 		}
 	}

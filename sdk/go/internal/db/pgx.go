@@ -115,6 +115,8 @@ func (s *pgxSession) afterWrite() *pgconn.PgConn {
 
 func (s *pgxSession) connection() any { return s.conn.Conn() }
 
+func (s *pgxSession) guarding() *guard { return &s.guard }
+
 type guardedTx struct {
 	pgx.Tx
 	session     *pgxSession
@@ -152,7 +154,7 @@ func (t *guardedTx) Exec(ctx context.Context, sql string, args ...any) (pgconn.C
 	}
 	tag, err := t.Tx.Exec(ctx, sql, args...)
 	t.session.guard.noticeChange(tag.String(), tag.RowsAffected())
-	return tag, err
+	return tag, t.session.guard.observe(err)
 }
 
 func (t *guardedTx) Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error) {

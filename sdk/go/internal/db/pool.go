@@ -61,6 +61,7 @@ type Session interface {
 	Release(isClean bool)
 	// connection returns an object that lasts as long as the connection.
 	connection() any
+	guarding() *guard
 }
 
 // A Pool is the application's pool, with what is known about its database.
@@ -79,6 +80,10 @@ type Pool struct {
 	changesRoles atomic.Bool
 	// The databases in which verdict_branches exists.
 	tables cache[string, bool]
+	// The servers of MariaDB that were seen to release a prepared branch from its session.
+	releasingServers cache[string, bool]
+	// Whether a connection to MySQL has xa_detach_on_prepare.
+	detaching cache[any, bool]
 	// The connections beneath a wrapper of the driver.
 	wrapped cache[any, weak.Pointer[pgx.Conn]]
 }
@@ -90,8 +95,12 @@ func (p *Pool) IsSame(other *Pool) bool {
 
 // Take returns a session in which first has run. That must be safe to repeat, because a dead connection is replaced.
 func (p *Pool) Take(ctx context.Context, first func(Session) error) (Session, error) {
+	return p.take(ctx, p.acquire, first)
+}
+
+func (p *Pool) take(ctx context.Context, acquire func(context.Context) (Session, error), first func(Session) error) (Session, error) {
 	for dead := 0; ; dead++ {
-		s, err := p.acquire(ctx)
+		s, err := acquire(ctx)
 		if err != nil {
 			return nil, err
 		}

@@ -28,6 +28,8 @@ const (
 	numberIfForeignWrite = `SELECT pg_current_xact_id()::text WHERE EXISTS (SELECT FROM pg_foreign_table)
 		AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
 		WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))`
+	// A service cannot keep a branch open until the outcome. Prepared, the branch keeps its locks, and NOTIFY is refused.
+	numberAlways = "SELECT pg_current_xact_id()::text"
 )
 
 // ErrEnded is about a COMMIT or ROLLBACK that the guard did not see.
@@ -86,7 +88,11 @@ func (b *postgresBranch) check(ctx context.Context) error {
 	}
 	b.mayHaveTriggers = state.Text(0, 5) == "true"
 	if b.number = state.Text(0, 1); b.number == "" {
-		rows, err := b.Run(ctx, numberIfForeignWrite)
+		assign := numberIfForeignWrite
+		if b.name.IsOfService {
+			assign = numberAlways
+		}
+		rows, err := b.Run(ctx, assign)
 		if b.number = rows.Text(0, 0); b.number == "" || err != nil {
 			return err
 		}
@@ -99,7 +105,7 @@ func (b *postgresBranch) check(ctx context.Context) error {
 		return err
 	}
 	at := state.Text(0, 3)
-	if b.identity = server.identity; at != "" && b.name.SendsOrigin {
+	if b.identity = server.identity; at != "" {
 		b.identity += "+" + at
 	}
 	// After a write to a foreign table alone, no position was read.

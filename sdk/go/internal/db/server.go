@@ -15,17 +15,22 @@ const (
 	mysqlServer = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12))"
 )
 
+// SET SESSION AUTHORIZATION changes session_user, but not this.
+const postgresLogin = "(SELECT pg_get_userbyid(usesysid) FROM pg_stat_get_activity(pg_backend_pid()))"
+
 // A Location is where a connection leads.
 type Location struct {
 	Database, Server string
-	isMariaDB        bool
-	connectionID     string
+	// Login is the role that prepares branches in PostgreSQL.
+	Login        string
+	isMariaDB    bool
+	connectionID string
 }
 
 // Locate also refuses a MariaDB or MySQL that can lose a vote.
 func (p *Pool) Locate(ctx context.Context, s Session) (Location, error) {
-	rows, err := s.Run(ctx, p.Either("SELECT current_database(), "+postgresServer,
-		"SELECT DATABASE(), "+mysqlServer+", VERSION(), CONNECTION_ID()"))
+	rows, err := s.Run(ctx, p.Either("SELECT current_database(), "+postgresServer+", "+postgresLogin,
+		"SELECT DATABASE(), "+mysqlServer+", '', VERSION(), CONNECTION_ID()"))
 	if hasState(err, "42883", "42703", "42000") {
 		err = fmt.Errorf("expected a pool for %s: %w", p.Either("PostgreSQL", "MariaDB or MySQL"), err)
 	} else if err == nil && rows.Text(0, 0) == "" {
@@ -33,7 +38,10 @@ func (p *Pool) Locate(ctx context.Context, s Session) (Location, error) {
 	} else if err == nil && !p.IsPostgres {
 		err = checkMySQL(ctx, s)
 	}
-	return Location{rows.Text(0, 0), rows.Text(0, 1), strings.Contains(rows.Text(0, 2), "MariaDB"), rows.Text(0, 3)}, err
+	return Location{
+		Database: rows.Text(0, 0), Server: rows.Text(0, 1), Login: rows.Text(0, 2),
+		isMariaDB: strings.Contains(rows.Text(0, 3), "MariaDB"), connectionID: rows.Text(0, 4),
+	}, err
 }
 
 func (p *Pool) locateOnce(ctx context.Context, s Session) (Location, error) {

@@ -13,6 +13,7 @@ import (
 
 // FromSQL returns a pool whose transactions are a *sql.Tx.
 func FromSQL(pool *sql.DB, isPostgres bool) *Pool {
+	pool = withConnections(pool)
 	history := new(callHistory)
 	acquire := func(ctx context.Context) (Session, error) {
 		conn, err := borrow(ctx, pool)
@@ -150,3 +151,5 @@ func (s *sqlSession) afterWrite() *pgconn.PgConn {
 }
 
 func (s *sqlSession) connection() any { return s.raw.rawConn }
+
+func (s *sqlSession) guarding() *guard { return &s.guard }

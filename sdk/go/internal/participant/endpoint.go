@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
 	"verdict/internal/rpc"
@@ -22,8 +21,7 @@ var nodeURI = regexp.MustCompile(`^spiffe://[^/]+/node/[0-9]+$`)
 // Serve closes the listener. security is that of the client, or nil.
 func (s *Server) Serve(listener net.Listener, security *tls.Config) error {
 	defer listener.Close()
-	// By default gRPC would close the connection of a node, which sends pings often.
-	options := []grpc.ServerOption{grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 1, PermitWithoutStream: true})}
+	var options []grpc.ServerOption
 	if security != nil {
 		if security.RootCAs == nil || security.Certificates == nil {
 			return errors.New("verdict: Serve needs RootCAs and Certificates in the client's TLS")

@@ -26,8 +26,6 @@ type Call struct {
 	Within time.Duration
 	// IsAnswer, if set, reports whether Reply is the answer, and not only the present state.
 	IsAnswer func() bool
-	// IsOptional means that older nodes lack the method.
-	IsOptional bool
 	// Own is set if this client has made the request's xid.
 	Own *OwnXID
 }
@@ -64,16 +62,13 @@ func (c *Caller) Call(ctx context.Context, call Call) error {
 		if ctx.Err() != nil {
 			return c.giveUp(call, ctx.Err(), last)
 		}
-		if call.IsOptional && f.status == codes.Unimplemented {
-			return &Refusal{"INVALID", "the node lacks " + call.Method + ": upgrade the cluster"}
-		}
 		// Not twice in a row: two nodes may name each other.
 		wasRedirected = c.recordFailure(n.address, f) && !wasRedirected
 		if frozen != nil {
 			return frozen
 		}
 		if f.isFinal() {
-			return call.Own.qualify(f.refusal())
+			return call.Own.qualify(f)
 		}
 		// An attempt that the deadline has cut short tells less than the error before it.
 		if f.status != codes.DeadlineExceeded || last == "" || left >= limit {
@@ -109,7 +104,7 @@ func (c *Caller) Call(ctx context.Context, call Call) error {
 		left = time.Until(by.Add(within))
 		// An attempt that the deadline cuts short would turn the refusals into an unknown outcome.
 		if onlyOverloaded && pause+c.Timeout/20 >= left {
-			return call.Own.qualify(f.refusal())
+			return call.Own.qualify(f)
 		}
 		if pause >= left {
 			if lastReply != "" && lastReply != last {

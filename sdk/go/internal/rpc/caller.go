@@ -24,10 +24,6 @@ var ErrClosed = errors.New("verdict: the client is closed")
 type Caller struct {
 	Timeout time.Duration
 	Clock   Clock
-	// ReadsNames is set once a reply has shown that the cluster reads the names of open branches.
-	ReadsNames atomic.Bool
-	// ReadsOrigins is the same for the place in its database at which a branch was prepared.
-	ReadsOrigins atomic.Bool
 
 	routes  *routes
 	holds   holds
@@ -124,12 +120,6 @@ func (c *Caller) connect(address string) (*node, error) {
 
 func (c *Caller) learn(headers metadata.MD) {
 	c.Clock.learn(headers)
-	if header(headers, "verdict-branch-names") == "1" {
-		c.ReadsNames.Store(true)
-	}
-	if header(headers, "verdict-vote-origins") == "1" {
-		c.ReadsOrigins.Store(true)
-	}
 	c.routes.setMembers(header(headers, "verdict-members"))
 }
 

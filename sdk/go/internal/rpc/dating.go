@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 
 	"verdict/internal/xids"
@@ -129,7 +130,7 @@ func (o *OwnXID) recordFailure(f *failure) error {
 		o.mayHaveRun.Store(true)
 	}
 	offered := readOffer(f.headers)
-	if offered == nil || !strings.HasPrefix(f.text, "FROZEN") || xids.BornMs(o.ID) >= offered.frozenBeforeMs {
+	if offered == nil || !f.detail.GetFrozen() || xids.BornMs(o.ID) >= offered.frozenBeforeMs {
 		return nil
 	}
 	// The date has advanced at half speed since the lost cluster stopped.
@@ -142,8 +143,10 @@ func (o *OwnXID) recordFailure(f *failure) error {
 }
 
 // qualify hides a refusal that an earlier attempt need not have met.
-func (o *OwnXID) qualify(r *Refusal) error {
-	if o.MayHaveRun() && (r.Code == "OVERLOADED" || r.Code == "FORBIDDEN" || r.Code == "EXPIRED") {
+func (o *OwnXID) qualify(f *failure) error {
+	r := f.refusal()
+	mayBeNew := r.Code == "OVERLOADED" || r.Code == "FORBIDDEN" || r.Code == "EXPIRED" || f.status == codes.Unimplemented
+	if o.MayHaveRun() && mayBeNew {
 		return fmt.Errorf("an attempt had no reply, and a later one was refused: %v", r)
 	}
 	return r

@@ -1,20 +1,19 @@
 package rpc
 
 import (
-	"fmt"
-	"strings"
 	"time"
-	"unicode"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	pb "verdict/v1"
 )
+
+const missingService = "the node is older than 0.1.5, or a proxy does not pass the service: " +
+	"upgrade the node, or pass all paths that begin with /verdict.v1."
 
 // A Refusal is the cluster's final answer to a call.
 type Refusal struct {
@@ -37,33 +36,21 @@ type failure struct {
 
 func newFailure(err error, headers metadata.MD) *failure {
 	f := &failure{status: status.Code(err), text: status.Convert(err).Message(), headers: headers}
-	// grpc-go replaces the error of a node that has `bare_error_details`.
-	if _, quoted, ok := strings.Cut(f.text, ", grpc-message="); ok && f.status == codes.Internal {
-		fmt.Sscanf(quoted, "%q", &f.text)
-	}
-	f.detail = readDetail(f.status, f.text, []byte(header(headers, "grpc-status-details-bin")))
+	f.detail = readDetail([]byte(header(headers, "grpc-status-details-bin")))
 	return f
 }
 
-func readDetail(code codes.Code, text string, trailer []byte) *pb.ErrorDetail {
+func readDetail(trailer []byte) *pb.ErrorDetail {
 	detail, wrapped := &pb.ErrorDetail{}, &spb.Status{}
-	if proto.Unmarshal(trailer, wrapped) == nil {
-		for _, packed := range wrapped.Details {
-			if packed.UnmarshalTo(detail) == nil {
-				return detail
-			}
+	if proto.Unmarshal(trailer, wrapped) != nil {
+		return nil
+	}
+	for _, packed := range wrapped.Details {
+		if packed.UnmarshalTo(detail) == nil {
+			return detail
 		}
 	}
-	if proto.Unmarshal(trailer, detail) != nil || detail.Code == 0 || text == "" {
-		return nil
-	}
-	// In the fields of a bare detail, a proxy's google.rpc.Status has the call's status, a text, and messages.
-	repeatsStatus := codes.Code(detail.Code) == code && code != codes.Unauthenticated
-	mistyped, _, _ := protowire.ConsumeTag(detail.ProtoReflect().GetUnknown())
-	if repeatsStatus || mistyped == 2 || strings.ContainsFunc(detail.LeaderAddress, unicode.IsControl) {
-		return nil
-	}
-	return detail
+	return nil
 }
 
 // code is INTERRUPTED for all errors after which the call may have taken effect.
@@ -74,6 +61,8 @@ func (f *failure) code() pb.ErrorDetail_Code {
 		return code
 	case f.status == codes.OutOfRange:
 		// The request is larger than a node accepts.
+		return pb.ErrorDetail_INVALID
+	case f.status == codes.Unimplemented:
 		return pb.ErrorDetail_INVALID
 	case f.status == codes.ResourceExhausted:
 		return pb.ErrorDetail_OVERLOADED
@@ -87,6 +76,9 @@ func (f *failure) isFinal() bool {
 }
 
 func (f *failure) refusal() *Refusal {
+	if f.status == codes.Unimplemented {
+		return &Refusal{f.code().String(), missingService}
+	}
 	return &Refusal{f.code().String(), f.text}
 }
 

@@ -158,7 +158,7 @@ func (n *node) multiplex(ctx context.Context, call Call, data []byte) (f *failur
 	select {
 	case reply := <-replies:
 		if code := codes.Code(reply.Code); code != codes.OK {
-			return &failure{status: code, text: reply.Message, detail: readDetail(code, reply.Message, reply.Body)}, true
+			return &failure{status: code, text: reply.Message, detail: readDetail(reply.Body)}, true
 		}
 		if err := proto.Unmarshal(reply.Body, call.Reply); err != nil {
 			return newFailure(err, nil), true

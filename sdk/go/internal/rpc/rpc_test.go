@@ -36,14 +36,13 @@ func TestErrors(t *testing.T) {
 
 func TestDetails(t *testing.T) {
 	type vector struct {
-		Name, Text string
-		Status     codes.Code
-		Trailer    vectors.Hex
-		Detail     []any
+		Name    string
+		Trailer vectors.Hex
+		Detail  []any
 	}
 	for _, v := range vectors.Read[[]vector](t, "details") {
 		var found []any
-		if d := readDetail(v.Status, v.Text, v.Trailer); d != nil {
+		if d := readDetail(v.Trailer); d != nil {
 			found = []any{int(d.Code), d.LeaderAddress, d.RetryAfterMs}
 		}
 		if fmt.Sprint(found) != fmt.Sprint(v.Detail) {
@@ -52,13 +51,24 @@ func TestDetails(t *testing.T) {
 	}
 }
 
+func TestTheTextOfAnErrorDoesNotFreezeAnXID(t *testing.T) {
+	own := NewOwnXID(xids.Plain(1000, xids.Random()))
+	own.BeginAttempt()
+	f := &failure{text: "FROZEN: restored", headers: metadata.Pairs("verdict-xid-date", "2000,2001")}
+	f.detail = &pb.ErrorDetail{Code: pb.ErrorDetail_INTERRUPTED}
+	if err := own.recordFailure(f); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestAnAttemptWithoutAReplyLeavesTheOutcomeOpen(t *testing.T) {
-	frozen := &failure{text: "FROZEN", headers: metadata.Pairs("verdict-xid-date", "2000,2001")}
+	frozen := &failure{headers: metadata.Pairs("verdict-xid-date", "2000,2001")}
+	frozen.detail = &pb.ErrorDetail{Code: pb.ErrorDetail_INTERRUPTED, Frozen: true}
 	for _, isUnsent := range []bool{true, false} {
 		own := &OwnXID{ID: xids.Plain(1000, xids.Random()), madeAt: time.Now().Add(-time.Minute)}
 		own.BeginAttempt()
 		own.recordFailure(&failure{status: codes.Unavailable, isUnsent: isUnsent})
-		if err := own.qualify(&Refusal{Code: "OVERLOADED"}); errors.As(err, new(*Refusal)) != isUnsent {
+		if err := own.qualify(&failure{status: codes.ResourceExhausted}); errors.As(err, new(*Refusal)) != isUnsent {
 			t.Error(isUnsent, err)
 		}
 		own.BeginAttempt()

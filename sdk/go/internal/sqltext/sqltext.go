@@ -48,6 +48,12 @@ func ControlsTransaction(sql string, isPostgres bool) bool {
 	return false
 }
 
+// IsRollback reports whether the text begins with ROLLBACK.
+func IsRollback(sql string, isPostgres bool) bool {
+	s := scanner{rest: sql, isPostgres: isPostgres}
+	return s.next() == "rollback"
+}
+
 // IsWrite reports whether a text of PostgreSQL begins with INSERT, UPDATE, DELETE or MERGE.
 func IsWrite(sql string) bool {
 	s := scanner{rest: sql, isPostgres: true}

@@ -3,7 +3,7 @@
 - `Client` commits transactions and runs sagas. Its `watch` follows them.
 - `Participants` serves a `BranchTable`, an `ExternalStep`, or a `ResourceManager` of your own, to the cluster.
 - `AsyncClient` and `AsyncParticipants` are for asyncio.
-- `verdict.context` hands a transaction on to other services.
+- `verdict.context` has the interceptors and middlewares for one transaction across services.
 - `Outbox` and `Inbox` are for events, like `AsyncOutbox` and `AsyncInbox`.
 - `verdict.migrations` has a filter for Alembic.
 - `verdict.testing` starts a node for tests.

@@ -6,6 +6,7 @@ import asyncio
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import Any
 
 from ._transaction import _awaiting
@@ -13,10 +14,13 @@ from ._saga import _saga
 from ._adapters import _sessions
 from ._transaction import _transaction as steps
 from ._transaction._cancellation import Cancellation
+from ._services._pools._named import name_database
+from ._transaction._joined import JoinedTransaction, require_no_request, scope_to_join
+from ._transaction._request import current_request, enlist
 from ._transaction._retries import Retries
 from ._rpc._calls import Calls, Router, Steps, T, run_async
 from ._rpc._channels import Channels
-from .context import TransactionContext, _current, _enlisting
+from ._core._context import TransactionContext
 from .message import AsyncMessage
 from .saga_handle import AsyncSagaHandle, find
 from .types import CancelledAfterCommit, Decision, HeuristicOutcome, SagaStatus, Status, Tls, Unknown
@@ -54,10 +58,10 @@ class AsyncClient:
         await self.close()
 
     def atomic(
-        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0, independent: bool = False
     ) -> AbstractAsyncContextManager[AsyncTransaction]:
         """Like `Client.atomic`, for `async with`."""
-        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+        return _atomic(self.transaction(vote_timeout=vote_timeout, independent=True), key, timeout, independent)
 
     async def retrying(
         self,
@@ -68,20 +72,27 @@ class AsyncClient:
         timeout: float = 0,
         total_timeout: float = 0,
         vote_timeout: float = 0,
+        independent: bool = False,
     ) -> T:
         """Like `Client.retrying`, for a coroutine function."""
-        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
+        make = partial(self.transaction, vote_timeout=vote_timeout, independent=True)
+        return await _retry(make, work, attempts, key, timeout, total_timeout, independent)
 
-    def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
+    def transaction(self, *, vote_timeout: float = 0, independent: bool = False) -> AsyncTransaction:
         """Makes a transaction. As an async context manager, it commits at the end of the block, and rolls back after an
         error."""
+        require_no_request(independent)
         return AsyncTransaction(self._calls, vote_timeout)
 
-    async def begin_once(self, key: str, *, timeout: float = 0) -> AsyncTransaction:
+    async def begin_once(self, key: str, *, timeout: float = 0, independent: bool = False) -> AsyncTransaction:
         """Like `Client.begin_once`."""
-        transaction = self.transaction()
+        transaction = self.transaction(independent=independent)
         await run_async(transaction._begin_steps(key, timeout))
         return transaction
+
+    def name_database(self, resource: str, database: Any) -> None:
+        """Like `Client.name_database`, for an `AsyncEngine` of SQLAlchemy, or a pool of asyncpg or psycopg."""
+        name_database(self._calls, resource, database)
 
     async def open_session(self, name: str) -> AsyncSession:
         """Like `Client.open_session`."""
@@ -104,11 +115,12 @@ class AsyncClient:
         self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None
     ) -> Coroutine[Any, Any, None]:
         """Like `Client.enlist`. If it is not awaited, a transaction of this process aborts, and `AsgiMiddleware` fails."""
-        known = context or _current.get()
+        request = current_request.get()
+        known = context or (request.context if request else None)
         call = _awaiting.track("AsyncClient.enlist", known and known.xid)
-        if (enlisting := _enlisting.get()) is not None:
-            enlisting.append(lambda: call.has_started)
-        return call.coroutine(steps.enlist(self._calls, resource, payload, context))
+        if request:
+            request.pending.append(call)
+        return call.coroutine(enlist(self._calls, resource, payload, context))
 
     async def get(self, xid: uuid.UUID) -> Status:
         """Looks a transaction up."""
@@ -132,10 +144,10 @@ class AsyncSession:
         self._calls, self._reference = calls, reference
 
     def atomic(
-        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0, independent: bool = False
     ) -> AbstractAsyncContextManager[AsyncTransaction]:
         """Like `AsyncClient.atomic`, in this session."""
-        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+        return _atomic(self.transaction(vote_timeout=vote_timeout, independent=True), key, timeout, independent)
 
     async def retrying(
         self,
@@ -146,17 +158,20 @@ class AsyncSession:
         timeout: float = 0,
         total_timeout: float = 0,
         vote_timeout: float = 0,
+        independent: bool = False,
     ) -> T:
         """Like `AsyncClient.retrying`, in this session."""
-        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
+        make = partial(self.transaction, vote_timeout=vote_timeout, independent=True)
+        return await _retry(make, work, attempts, key, timeout, total_timeout, independent)
 
-    def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
+    def transaction(self, *, vote_timeout: float = 0, independent: bool = False) -> AsyncTransaction:
         """Like `AsyncClient.transaction`, in this session."""
+        require_no_request(independent)
         return AsyncTransaction(self._calls, vote_timeout, self._reference)
 
-    async def begin_once(self, key: str, *, timeout: float = 0) -> AsyncTransaction:
+    async def begin_once(self, key: str, *, timeout: float = 0, independent: bool = False) -> AsyncTransaction:
         """Like `AsyncClient.begin_once`, in this session."""
-        transaction = self.transaction()
+        transaction = self.transaction(independent=independent)
         await run_async(transaction._begin_steps(key, timeout))
         return transaction
 
@@ -225,14 +240,17 @@ class AsyncTransaction(steps.BaseTransaction):
         # Reading `xid` and making a call's context cannot wait for the date.
         await run_async(self._date_steps())
         self._enter_block()
+        self._scope.loop = asyncio.get_running_loop()
         if task := _awaiting.current_task():
             self._pending.register(id(task), task)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        self._leave_block()
-        if self._decision is None and not self._is_commit_sent:
-            await self._run_to_the_end(self._exit_steps(error))
+        try:
+            if self._decision is None and not self._is_commit_sent:
+                await self._run_to_the_end(self._exit_steps(error))
+        finally:
+            self._leave_block()
 
     def _cancel_begin_steps(self) -> Steps[None]:
         yield self._run_to_the_end(super()._cancel_begin_steps())
@@ -256,6 +274,10 @@ class AsyncTransaction(steps.BaseTransaction):
         raise cancelled
 
 
+class _Joined(AsyncTransaction, JoinedTransaction):
+    """A block within another transaction."""
+
+
 class AsyncSaga(_saga.BaseSaga):
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
 
@@ -269,7 +291,13 @@ class AsyncSaga(_saga.BaseSaga):
 
 
 @asynccontextmanager
-async def _atomic(transaction: AsyncTransaction, key: str | None, timeout: float) -> AsyncIterator[AsyncTransaction]:
+async def _atomic(transaction: AsyncTransaction, key: str | None, timeout: float, independent: bool) -> AsyncIterator[AsyncTransaction]:
+    if scope := scope_to_join(independent):
+        joined = _Joined(transaction._calls, 0, transaction._session)
+        await run_async(joined._join_steps(scope, key))
+        async with joined:
+            yield joined
+        return
     await run_async(transaction._begin_atomic_steps(key, timeout))
     async with transaction:
         yield transaction
@@ -285,13 +313,17 @@ async def _retry(
     key: str | None,
     timeout: float,
     total_timeout: float,
+    independent: bool,
 ) -> T:
+    if scope_to_join(independent):
+        async with _atomic(make(), key, timeout, independent) as joined:
+            return await work(joined)
     with Retries(attempts, timeout, total_timeout) as retries:
         while True:
             limit = retries.begin(transaction := make())
             result = None
             try:
-                async with _atomic(transaction, key, limit):
+                async with _atomic(transaction, key, limit, independent=True):
                     return (result := await work(transaction))
             except CancelledAfterCommit as late:
                 if late.xid == transaction._hold.xid:

@@ -7,14 +7,18 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any
 
 from ._saga import _saga
 from ._transaction import _transaction as steps
+from ._services._pools._named import name_database
+from ._transaction._joined import JoinedTransaction, require_no_request, scope_to_join
+from ._transaction._request import enlist
 from ._transaction._retries import Retries
 from ._rpc._calls import Calls, Router, T, run
 from ._rpc._channels import Channels
-from .context import TransactionContext
+from ._core._context import TransactionContext
 from .message import Message
 from .saga_handle import SagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
@@ -60,13 +64,16 @@ class Client:
         self.close()
 
     def atomic(
-        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0, independent: bool = False
     ) -> AbstractContextManager[Transaction]:
         """A transaction for a `with` block, which ends normally only if it has committed. Otherwise it raises `Aborted`.
 
         After an error in the block it rolls back, and raises that error. `key` and `timeout` are those of `begin_once`.
+
+        Within another block, or in a request of a caller's transaction, it joins that transaction and has its timeout.
+        With `independent=True` it commits by itself.
         """
-        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+        return _atomic(self.transaction(vote_timeout=vote_timeout, independent=True), key, timeout, independent)
 
     def retrying(
         self,
@@ -77,6 +84,7 @@ class Client:
         timeout: float = 0,
         total_timeout: float = 0,
         vote_timeout: float = 0,
+        independent: bool = False,
     ) -> T:
         """Calls `work(transaction)` in an `atomic` block, and returns its value once that has committed.
 
@@ -86,21 +94,35 @@ class Client:
         than read before it was enlisted.
 
         `timeout` applies to each attempt, and `total_timeout` to all of them together. Both are in seconds.
+        If it joins a transaction, as `atomic` does, `work` runs once.
         """
-        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
+        make = partial(self.transaction, vote_timeout=vote_timeout, independent=True)
+        return _retry(make, work, attempts, key, timeout, total_timeout, independent)
 
-    def transaction(self, *, vote_timeout: float = 0) -> Transaction:
-        """Makes a transaction. As a context manager, it commits at the end of the block, and rolls back after an error."""
+    def transaction(self, *, vote_timeout: float = 0, independent: bool = False) -> Transaction:
+        """Makes a transaction. As a context manager, it commits at the end of the block, and rolls back after an error.
+
+        It never joins another one, so in a request of a caller's transaction it needs `independent=True`.
+        """
+        require_no_request(independent)
         return Transaction(self._calls, vote_timeout)
 
-    def begin_once(self, key: str, *, timeout: float = 0) -> Transaction:
+    def begin_once(self, key: str, *, timeout: float = 0, independent: bool = False) -> Transaction:
         """Begins a transaction that is the only one under this key: an order number, the key of a request.
 
         Raises `Existing` if another one works under the key or has committed.
         """
-        transaction = self.transaction()
+        transaction = self.transaction(independent=independent)
         run(transaction._begin_steps(key, timeout))
         return transaction
+
+    def name_database(self, resource: str, database: Any) -> None:
+        """From now on the database joins the current transaction at its first use. Outside of one, it works as before.
+
+        `database` is an engine of SQLAlchemy, a pool of psycopg, or an alias of Django, such as "default". A commit or
+        rollback of the library then only keeps or undoes its own part of the branch.
+        """
+        name_database(self._calls, resource, database)
 
     def open_session(self, name: str) -> Session:
         """Makes this program the only instance that may work in the session.
@@ -133,7 +155,7 @@ class Client:
         `context` is by default that of the request that is being answered. Raises `NoTransaction` if it has none, and
         `Refused` with CLOSED if the commit has started: then do nothing.
         """
-        run(steps.enlist(self._calls, resource, payload, context))
+        run(enlist(self._calls, resource, payload, context))
 
     def get(self, xid: uuid.UUID) -> Status:
         """Looks a transaction up."""
@@ -161,10 +183,10 @@ class Session:
         self._calls, self._reference = calls, reference
 
     def atomic(
-        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0, independent: bool = False
     ) -> AbstractContextManager[Transaction]:
         """Like `Client.atomic`, in this session."""
-        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+        return _atomic(self.transaction(vote_timeout=vote_timeout, independent=True), key, timeout, independent)
 
     def retrying(
         self,
@@ -175,17 +197,20 @@ class Session:
         timeout: float = 0,
         total_timeout: float = 0,
         vote_timeout: float = 0,
+        independent: bool = False,
     ) -> T:
         """Like `Client.retrying`, in this session."""
-        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
+        make = partial(self.transaction, vote_timeout=vote_timeout, independent=True)
+        return _retry(make, work, attempts, key, timeout, total_timeout, independent)
 
-    def transaction(self, *, vote_timeout: float = 0) -> Transaction:
+    def transaction(self, *, vote_timeout: float = 0, independent: bool = False) -> Transaction:
         """Like `Client.transaction`, in this session."""
+        require_no_request(independent)
         return Transaction(self._calls, vote_timeout, self._reference)
 
-    def begin_once(self, key: str, *, timeout: float = 0) -> Transaction:
+    def begin_once(self, key: str, *, timeout: float = 0, independent: bool = False) -> Transaction:
         """Like `Client.begin_once`, in this session."""
-        transaction = self.transaction()
+        transaction = self.transaction(independent=independent)
         run(transaction._begin_steps(key, timeout))
         return transaction
 
@@ -227,8 +252,14 @@ class Transaction(steps.BaseTransaction):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        self._leave_block()
-        run(self._exit_steps(error))
+        try:
+            run(self._exit_steps(error))
+        finally:
+            self._leave_block()
+
+
+class _Joined(Transaction, JoinedTransaction):
+    """A block within another transaction."""
 
 
 class Saga(_saga.BaseSaga):
@@ -244,11 +275,25 @@ class Saga(_saga.BaseSaga):
 
 
 @contextmanager
-def _atomic(transaction: Transaction, key: str | None, timeout: float) -> Iterator[Transaction]:
+def _atomic(transaction: Transaction, key: str | None, timeout: float, independent: bool) -> Iterator[Transaction]:
+    if scope := scope_to_join(independent):
+        joined = _Joined(transaction._calls, 0, transaction._session)
+        run(joined._join_steps(scope, key))
+        with joined:
+            yield joined
+        return
     run(transaction._begin_atomic_steps(key, timeout))
     with transaction:
         yield transaction
     run(transaction._require_commit_steps())
+
+
+def _call(work: Callable[[Transaction], T], transaction: Transaction) -> T:
+    result = work(transaction)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the work is a coroutine, and would never run: use AsyncClient.retrying")
+    return result
 
 
 def _retry(
@@ -258,17 +303,17 @@ def _retry(
     key: str | None,
     timeout: float,
     total_timeout: float,
+    independent: bool,
 ) -> T:
+    if scope_to_join(independent):
+        with _atomic(make(), key, timeout, independent) as joined:
+            return _call(work, joined)
     with Retries(attempts, timeout, total_timeout) as retries:
         while True:
             limit = retries.begin(transaction := make())
             try:
-                with _atomic(transaction, key, limit):
-                    result = work(transaction)
-                    if inspect.iscoroutine(result):
-                        result.close()
-                        raise TypeError("the work is a coroutine, and would never run: use AsyncClient.retrying")
-                    return result
+                with _atomic(transaction, key, limit, independent=True):
+                    return _call(work, transaction)
             except Exception as error:
                 failure = error
             time.sleep(retries.pause_after(transaction, failure))

@@ -20,6 +20,8 @@ from .types import Unknown, new_xid
 
 _START_TIMEOUT = 60
 _PORT_ATTEMPTS = 5
+# The exit code of a node whose port is taken. An invalid configuration has another.
+_EXIT_FAILED = 1
 
 _Self = TypeVar("_Self", bound="_Started")
 
@@ -36,8 +38,9 @@ class _Started:
             attempts = 1
             # Another program may take a port before its node does.
             while not self._form(sections):
-                logs = "\n".join(map(self._nodes.log, self._numbers))
-                if "in use" not in logs or attempts == _PORT_ATTEMPTS:
+                exit_codes = [process.poll() for process in self._nodes.processes.values()]
+                if _EXIT_FAILED not in exit_codes or attempts == _PORT_ATTEMPTS:
+                    logs = "\n".join(map(self._nodes.log, self._numbers))
                     raise RuntimeError(f"the node did not start:\n{logs}")
                 attempts += 1
         except BaseException:

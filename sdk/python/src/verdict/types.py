@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import time
 import uuid
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from ._core._marks import without_marks
 
 
 class Unknown(Exception):
@@ -57,9 +58,15 @@ class Tls:
 
     def read(self) -> list[bytes | None]:
         """The contents of the files: the CA, the key and the certificate. None for one that is not set."""
-        # gRPC refuses a byte-order mark. A file that was joined from several can have more than one.
-        paths = (self.ca, self.key, self.cert)
-        return [Path(path).read_bytes().replace(codecs.BOM_UTF8, b"") if path else None for path in paths]
+        return [_read_pem(path) if path else None for path in (self.ca, self.key, self.cert)]
+
+
+def _read_pem(path: str) -> bytes:
+    try:
+        return without_marks(Path(path).read_bytes().decode("utf-8")).encode()
+    except UnicodeDecodeError:
+        # The original error holds the content, which may be a key.
+        raise OSError(f"{path} is not UTF-8") from None
 
 
 @dataclass(frozen=True)

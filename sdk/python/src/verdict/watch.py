@@ -19,7 +19,7 @@ import grpc
 import grpc.aio
 
 from ._rpc import _api
-from ._rpc._calls import Calls, Retry, Steps, read_error, run, run_async
+from ._rpc._calls import Calls, Retry, Steps, read_error, refusal, run, run_async
 from ._transaction._transaction import decision
 from .types import Decision, Refused, Unknown
 
@@ -153,9 +153,9 @@ class BaseWatch:
         if error is not None:
             self._calls.router.learn_from_error(error)
             retry, _ = read_error(error)
+            if isinstance(retry, str):
+                raise refusal(retry, error)
             last = error.details() or str(error)
-        if isinstance(retry, str):
-            raise Refused(retry, last)
         last = f"{self._address}: {last}"
         self._node = (self._node + 1) % len(self._calls.router.known())
         pause = min(0.01 * 2 ** min(self._failures, 16), 1) * random.uniform(0.5, 1)

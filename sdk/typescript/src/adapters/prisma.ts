@@ -31,6 +31,9 @@ interface Prisma {
 
 interface Recorded {
   pool?: object;
+  adapter?: Adapter;
+  /** Makes a pool join the current transaction. */
+  joinPool?: (pool: object) => object;
   /** By the id of an open transaction. */
   connections: Map<string, object>;
 }
@@ -63,6 +66,8 @@ export function instrumentPrisma<PrismaClient extends { $connect(): unknown }>(p
     const adapter = await connect();
     requireMembers(PRISMA, adapter, ["underlyingDriver", "startTransaction"]);
     recorded.pool = adapter.underlyingDriver();
+    recorded.adapter = adapter;
+    replacePool(recorded);
     return Object.create(adapter, { startTransaction: { value: (level?: string) => startTransaction(adapter, level) } });
   };
   engine.transaction = async (action, ...values) => {
@@ -76,6 +81,36 @@ export function instrumentPrisma<PrismaClient extends { $connect(): unknown }>(p
     return reply;
   };
   return prisma;
+}
+
+function replacePool({ adapter, pool, joinPool }: Recorded): void {
+  if (!adapter || !pool || !joinPool) return;
+  const client = joinPool(pool);
+  if (Object.assign(adapter, { client }).underlyingDriver() !== client) {
+    throw new TypeError("a wrapper of Prisma's adapter hides its pool, so its queries cannot join a transaction");
+  }
+}
+
+interface DataLoader {
+  options: object;
+  request(query: unknown): Promise<unknown>;
+}
+
+/** Takes a client that is connected. */
+export function joinPrisma(prisma: object, joinPool: (pool: object) => object, currentTransaction: () => object | undefined): void {
+  requireMembers(PRISMA, prisma, ["_requestHandler.dataloader.request", "_requestHandler.dataloader.options"]);
+  const { _engine: engine, _requestHandler: handler } = prisma as Prisma & { _requestHandler: { dataloader: DataLoader } };
+  replacePool(Object.assign(clients.get(engine)!, { joinPool }));
+  // Prisma sends the batches of one tick in the context of the first, so each transaction needs a loader of its own.
+  const { dataloader } = handler;
+  const [plain, loaders] = [dataloader.request.bind(dataloader), new WeakMap<object, DataLoader>()];
+  const Loader = dataloader.constructor as new (options: object) => DataLoader;
+  dataloader.request = (query) => {
+    const scope = currentTransaction();
+    if (!scope) return plain(query);
+    if (!loaders.has(scope)) loaders.set(scope, new Loader(dataloader.options));
+    return loaders.get(scope)!.request(query);
+  };
 }
 
 /** Calls `listener` before COMMIT or ROLLBACK is sent, by the client for PostgreSQL and by the adapter for MariaDB. */

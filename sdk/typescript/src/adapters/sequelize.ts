@@ -6,7 +6,7 @@ import { DEADLOCK, hasErrno } from "../db/mysql-server.js";
 import type { Guard } from "../guards/guard.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { keepPostgresAlive } from "./drivers/pg.js";
-import { type OpenBranch, type OrmBranch, type OrmHandle, dialectOf } from "./orm.js";
+import { type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit } from "./orm.js";
 import { type ClsSequelize, NamespaceGuard } from "./sequelize-cls.js";
 
 const SEQUELIZE: Library = { name: "Sequelize", versions: "6" };
@@ -130,6 +130,25 @@ function insertWithoutFunctions(sequelize: Sequelize, isBranch: (connection: obj
   };
 }
 
+export function joinSequelize(sequelize: Sequelize, lend: Lend): void {
+  const pool = sequelize.connectionManager;
+  const loans = new WeakMap<object, Lent>();
+  const present = (lent: Lent) => {
+    loans.set(lent.connection, lent);
+    return lent.connection;
+  };
+  const [take, release, destroy] = [pool.getConnection.bind(pool), pool.releaseConnection.bind(pool), pool.destroyConnection.bind(pool)];
+  pool.getConnection = (options) => lend()?.then(present) ?? take(options);
+  pool.releaseConnection = (connection) => (loans.has(connection) ? loans.get(connection)!.release() : release(connection));
+  pool.destroyConnection = async (connection) => (loans.has(connection) ? loans.get(connection)!.release() : destroy(connection));
+  if (sequelize.getDialect() === "postgres") insertWithoutFunctions(sequelize, (connection) => loans.has(connection));
+  // The first query of a transaction begins it, before the application gets it.
+  sequelize.addHook("beforeQuery", ({ transaction }) => {
+    const lent = transaction && loans.get(transaction.connection);
+    if (lent) Object.assign(transaction, { afterCommit: () => refuseAfterCommit(lent.guard) });
+  });
+}
+
 /** The branches of one instance of Sequelize. */
 export class SequelizeBranches {
   readonly #namespace: NamespaceGuard;
@@ -167,6 +186,6 @@ export class SequelizeBranches {
       own.finished = isCommitted ? "commit" : "rollback";
       if (isCommitted) for (const hook of own._afterCommitHooks) await hook.call(own, own);
     };
-    return { handle: own as Handle, afterEnd };
+    return { handle: own as Handle, afterEnd, hasAfterCommit: () => own._afterCommitHooks.length > 0 };
   }
 }

@@ -5,9 +5,10 @@ import { messageOf } from "../core/report.js";
 import { type Library, hasMethod, requireMembers, unsupportedVersion } from "../core/shapes.js";
 import { withPromises } from "../db/driver.js";
 import type { MysqlPoolConnection, PostgresPool } from "../db/lease.js";
+import type { Dialect } from "../guards/statements.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { connectPostgres } from "./drivers/pg.js";
-import { type OpenBranch, type OrmBranch, type OrmHandle, dialectOf } from "./orm.js";
+import { type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit } from "./orm.js";
 import { pinRepositories } from "./typeorm-transactional.js";
 
 const TYPEORM: Library = { name: "TypeORM", versions: "1 or 0.3" };
@@ -93,6 +94,30 @@ export async function probeTypeOrm(dataSource: { createQueryRunner(): unknown })
   throw unsupportedVersion(TYPEORM, "its query runner ignores databaseConnection");
 }
 
+export function joinTypeOrm(dataSource: object, dialect: Dialect, lend: Lend): void {
+  requireMembers(TYPEORM, dataSource, ["driver.obtainSlaveConnection", "subscribers.push"]);
+  const { driver, subscribers } = dataSource as { driver: Record<string, () => Promise<unknown>>; subscribers: object[] };
+  const loans = new WeakMap<object, Lent>();
+  const present = (lent: Lent) => {
+    loans.set(lent.connection, lent);
+    return dialect === "postgres" ? [lent.connection, lent.release] : lent.connection;
+  };
+  for (const method of ["obtainMasterConnection", "obtainSlaveConnection"]) {
+    const obtain = driver[method]!.bind(driver);
+    driver[method] = () => lend()?.then(present) ?? obtain();
+  }
+  subscribers.push({
+    beforeTransactionCommit({ queryRunner }: { queryRunner: { databaseConnection: object } }) {
+      const lent = loans.get(queryRunner.databaseConnection);
+      if (lent && hasCommitSubscriber(dataSource)) refuseAfterCommit(lent.guard);
+    },
+  });
+}
+
+function hasCommitSubscriber(dataSource: object): boolean {
+  return (dataSource as { subscribers: object[] }).subscribers.some((each) => hasMethod(each, "afterTransactionCommit"));
+}
+
 export async function beginTypeOrm<Manager>(
   dataSource: { createQueryRunner(): unknown }, open: OpenBranch, options: TypeOrmOptions,
 ): Promise<OrmBranch<Manager>> {
@@ -121,6 +146,7 @@ export async function beginTypeOrm<Manager>(
         throw error;
       });
     },
+    hasAfterCommit: () => hasCommitSubscriber(dataSource),
     beforeRollback: () => runner.broadcaster.broadcast("BeforeTransactionRollback"),
     afterEnd: (isCommitted) => notifying.run(runner, () => {
       [runner.isTransactionActive, runner.transactionDepth] = [false, 0];

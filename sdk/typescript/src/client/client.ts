@@ -14,7 +14,8 @@ import { Hold } from "../rpc/holds.js";
 import { SagaMessage } from "../saga/message.js";
 import { SagaHandle, type SagaStatus } from "../saga/saga-handle.js";
 import { Saga, type SagaOptions } from "../saga/saga.js";
-import { runInScope } from "../services/context.js";
+import { currentTransaction, runInScope } from "../services/context.js";
+import { findTransaction } from "../services/incoming.js";
 import { Aborted } from "../transaction/aborted.js";
 import { Transaction, type TransactionOptions } from "../transaction/transaction.js";
 import { Watch, type WatchQuery } from "./watch.js";
@@ -39,11 +40,17 @@ export interface RetryOptions extends AtomicOptions {
   totalTimeoutMs?: number;
 }
 
-const TRANSACTION_OPTIONS = ["voteTimeoutMs", "session"];
+const TRANSACTION_OPTIONS = ["voteTimeoutMs", "session", "independent"];
 const ATOMIC_OPTIONS = [...TRANSACTION_OPTIONS, "key", "timeoutMs"];
 const DEFAULT_ATTEMPTS = 10;
 const FIRST_PAUSE_MS = 10;
 const MAX_PAUSE_MS = 1000;
+
+/** Such a transaction would commit even if the one around it aborts. */
+function requireIndependence({ independent }: TransactionOptions): void {
+  if (independent || !currentTransaction()) return;
+  throw new Error("this call cannot join the current transaction: use atomic to join it, or pass { independent: true }");
+}
 
 /** Which open transactions to list. All that is set must match. */
 export interface ListFilter {
@@ -76,6 +83,7 @@ export class Client {
   /** Makes a transaction. Nothing is sent before the first call that needs the cluster. */
   transaction(options: TransactionOptions = {}): Transaction {
     checkOptions(options, TRANSACTION_OPTIONS);
+    requireIndependence(options);
     return this.#newTransaction(options);
   }
 
@@ -86,10 +94,17 @@ export class Client {
     return new Transaction(this, xid, options, new Hold(holds, xid));
   }
 
-  /** Like `run`, but returns what the function returns, and throws `Aborted` unless the transaction commits. */
+  /**
+   * Like `run`, but returns what the function returns, and throws `Aborted` unless the transaction commits.
+   *
+   * Within another transaction, or a request that has joined one, the function works in that transaction. If it throws, that one
+   * aborts, even if the error is caught.
+   */
   async atomic<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: AtomicOptions = {}): Promise<T> {
     checkOptions(options, ATOMIC_OPTIONS);
     const { key, ...rest } = options;
+    const outer = options.independent ? undefined : findTransaction(this);
+    if (outer) return outer.runJoined(this, work, options);
     if (key === "") throw new Refused("INVALID", "the key is empty, so it would not prevent a second commit");
     const transaction = key !== undefined || rest.timeoutMs ? await this.beginOnce(key ?? "", rest) : this.#newTransaction(rest);
     let value!: T;
@@ -110,6 +125,8 @@ export class Client {
       throw new RangeError(`attempts must be a whole number of at least 1, not ${attempts}`);
     }
     if (!(totalTimeoutMs > 0)) throw new RangeError(`totalTimeoutMs must be above 0, not ${totalTimeoutMs}`);
+    // Only the outermost transaction can run again.
+    if (currentTransaction() && !options.independent) return this.atomic(work, ofAttempt);
     const deadline = performance.now() + totalTimeoutMs;
     for (let attempt = 1, leftMs = totalTimeoutMs; ; attempt++) {
       const timeoutMs = leftMs === Infinity ? options.timeoutMs : Math.min(options.timeoutMs || Infinity, Math.ceil(leftMs));
@@ -145,7 +162,8 @@ export class Client {
     // Reading `xid` and making a call's context cannot wait for the date.
     if (transaction.needsDate) await this.caller.learnDate();
     try {
-      await runInScope(transaction, () => work(transaction));
+      // A query of an ORM may start only when it is awaited, which has to happen in the transaction.
+      await runInScope(transaction, async () => void (await work(transaction)));
     } catch (error) {
       throw await transaction.fail(error);
     }
@@ -158,6 +176,7 @@ export class Client {
    */
   async beginOnce(key: string, options: TransactionOptions & { timeoutMs?: number } = {}): Promise<Transaction> {
     checkOptions(options, [...TRANSACTION_OPTIONS, "timeoutMs"]);
+    requireIndependence(options);
     const first = await this.#begin(key, options);
     const transaction = first.work.own.abort ? await this.#begin(key, options) : first;
     const { abort } = transaction.work.own;
@@ -231,7 +250,7 @@ export class Client {
   rollback(xid: string, reason: string, own: OwnXid): Promise<Decision>;
   async rollback(xid: string, reason = "", own?: OwnXid): Promise<Decision> {
     const request = { xid: xidBytes(xid), reason: diagnostic(reason) };
-    return readDecision(await this.caller.call("Transactions/Rollback", request, 0, hasOutcome, undefined, undefined, own));
+    return readDecision(await this.caller.call("Transactions/Rollback", request, 0, hasOutcome, undefined, own));
   }
 
   /** Closes the connections, after the reports about settled branches are sent. */
@@ -256,7 +275,7 @@ export class Client {
    */
   async enlist(xid: string, branch: { number: number; resource: string; payload: Buffer }, own?: OwnXid): Promise<Buffer | undefined> {
     const request = { xid: xidBytes(xid), branches: [branch] };
-    const reply = await this.caller.call<TransactionStatus>("Transactions/Enlist", request, 0, undefined, undefined, undefined, own);
+    const reply = await this.caller.call<TransactionStatus>("Transactions/Enlist", request, 0, undefined, undefined, own);
     if (own?.abort) throw new Aborted(xid, readDecision(reply));
     return reply.credentials.find(({ number }) => number === branch.number)?.credential;
   }

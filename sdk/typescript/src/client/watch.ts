@@ -11,7 +11,7 @@ import {
   type Decision, type Outcome, type Reason, type Settlement, type TransactionStatus, errorDetail, method, readDecision, xidBytes,
   xidText,
 } from "../rpc/api.js";
-import { type Caller, Refused, Unknown, classify, isRetry, pauseMs, within } from "../rpc/call.js";
+import { type Caller, Refused, Unknown, classify, failureText, isRetry, pauseMs, within } from "../rpc/call.js";
 
 /** A node sends at least a mark every second. */
 const EVENT_TIMEOUT_MS = 2000;
@@ -158,7 +158,7 @@ export class Watch implements AsyncIterable<WatchEvent> {
   /** Selects the next node after a pause. Throws if no node was reachable until the deadline, or if the query is refused. */
   async #moveOn(error: grpc.ServiceError): Promise<void> {
     const next = classify(error.code, errorDetail(error)?.code ?? 0);
-    const text = error.details || error.message;
+    const text = failureText(error);
     if (!isRetry(next)) throw new Refused(next, text);
     const node = this.#node;
     this.#caller.learnFromError(error);

@@ -11,6 +11,8 @@ export const SERVERS = {
   mysql: "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12))",
 };
 const DATABASES = { postgres: "current_database()", mysql: "DATABASE()" };
+/** The role that prepares. `session_user` can be another one. */
+const LOGINS = { postgres: "(SELECT usename::text FROM pg_stat_activity WHERE pid = pg_backend_pid())", mysql: "''" };
 const ASK_AGAIN_MS = 10_000;
 /** Each restart of a server adds an answer. */
 const MAX_ANSWERS = 1000;
@@ -18,6 +20,7 @@ const MAX_ANSWERS = 1000;
 interface Location {
   database: string;
   server: string;
+  login: string;
 }
 
 interface Reply {
@@ -25,16 +28,15 @@ interface Reply {
   unchecked: string;
 }
 
-const NOT_OFFERED: Reply = { mismatch: "", unchecked: "the cluster's version cannot compare databases" };
-
 /** By physical connection. */
 const locations = new WeakMap<object, Location>();
 
 async function locate(db: Driver, physical: object): Promise<Location> {
   let location = locations.get(physical);
   if (!location) {
-    const { rows } = await db.run(`SELECT ${DATABASES[db.dialect]} AS name, ${SERVERS[db.dialect]} AS server`, []);
-    location = { database: String(rows[0]?.name ?? ""), server: String(rows[0]?.server) };
+    const columns = `${DATABASES[db.dialect]} AS name, ${SERVERS[db.dialect]} AS server, ${LOGINS[db.dialect]} AS login`;
+    const { rows } = await db.run(`SELECT ${columns}`, []);
+    location = { database: String(rows[0]?.name ?? ""), server: String(rows[0]?.server), login: String(rows[0]?.login ?? "") };
     locations.set(physical, location);
   }
   return location;
@@ -57,7 +59,7 @@ export class DatabaseCheck {
   }
 
   #check(resource: string, location: Location): Promise<void> {
-    const key = JSON.stringify([resource, location.database, location.server]);
+    const key = JSON.stringify([resource, location.database, location.server, location.login]);
     const known = this.#answers.get(key);
     if (known && performance.now() < known.validUntil) return known.done;
     if (this.#answers.size >= MAX_ANSWERS) this.#answers.clear();
@@ -76,7 +78,7 @@ export class DatabaseCheck {
   }
 
   async #ask(resource: string, location: Location): Promise<boolean> {
-    const { mismatch, unchecked } = await this.caller.callIfOffered("Databases/CheckDatabase", { resource, ...location }, NOT_OFFERED);
+    const { mismatch, unchecked } = await this.caller.call<Reply>("Databases/CheckDatabase", { resource, ...location });
     if (mismatch) throw new Refused("INVALID", mismatch);
     if (unchecked) warnOnce("VERDICT_UNCHECKED", `could not check that the pool of ${resource} is for its database: ${unchecked}`);
     return !unchecked;

@@ -5,6 +5,7 @@
  */
 
 import { randomUUID } from "node:crypto";
+import { crc32 } from "node:zlib";
 import { findConnection, runWith } from "../adapters/adapt.js";
 import { WatchedPromise } from "../core/awaited.js";
 import { writeJson } from "../core/json.js";
@@ -130,7 +131,7 @@ export class Outbox {
   }
 
   *#insert(db: Adapter, row: OutboxRow): Work<string> {
-    const [hash, values] = [crc32(Buffer.from(row.key)), Object.values(row)];
+    const [hash, values] = [crc32(row.key), Object.values(row)];
     const columns = Object.keys(row).map((name) => (db.dialect === "mysql" ? `\`${name}\`` : name));
     const [insert, marks] = [`INSERT INTO verdict_outbox (lane, ${columns.join(", ")})`, values.map(() => "?").join(", ")];
     const insertIn = (lanes: number) => execute(db, `${insert} VALUES (?, ${marks})`, hash % lanes, ...values);
@@ -201,14 +202,4 @@ function rowOf(db: Adapter, topic: string, { key, payload, version, headers = {}
     id: randomUUID(), topic, key, version: digits === undefined ? null : BigInt(digits), payload: jsonBytes(payload),
     headers: text, xid: xid === undefined ? null : xidBytes(xid), ...(db.dialect === "sqlite" && { at: Date.now() * 1000 }),
   };
-}
-
-/** The CRC-32 of IEEE 802.3. Node has this function only since version 20.15. */
-function crc32(data: Uint8Array): number {
-  let crc = -1;
-  for (const byte of data) {
-    crc ^= byte;
-    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (0xedb88320 & -(crc & 1));
-  }
-  return ~crc >>> 0;
 }

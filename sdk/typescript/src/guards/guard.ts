@@ -13,6 +13,7 @@ import { type Awaitable, NeededCalls } from "../core/awaited.js";
 import { messageOf } from "../core/report.js";
 import { hasMethod } from "../core/shapes.js";
 import { DEADLOCK, explainImplicitCommit, hasErrno } from "../db/mysql-server.js";
+import { Borrowers } from "./borrowers.js";
 import { type Dialect, type Reading, readSql, sqlOf } from "./statements.js";
 
 export type DriverConnection = Record<string, unknown> & { query(...values: unknown[]): unknown };
@@ -33,6 +34,8 @@ const TOO_LATE = "the isolation level and the access mode can only be set before
 const STATEMENTS = new Map([["beginTransaction", "BEGIN"], ["commit", "COMMIT"], ["rollback", "ROLLBACK"]]);
 const OWNERS_METHODS = ["release", "end", "destroy", "close", "reset", "changeUser"];
 
+const MAX_ERRORS = 16;
+
 const guards = new WeakMap<object, Guard<object>>();
 
 /** The guard whose `connection` this is. */
@@ -49,6 +52,8 @@ export class Guard<Connection extends object> {
   cause: unknown;
   /** The error of the last statement that has failed. */
   lastError: unknown;
+  /** The first errors of statements. Later ones are often their effects. */
+  readonly errors: unknown[] = [];
   /** Whether PostgreSQL has reported changed rows since the transaction began. */
   hasWritten = false;
   readonly #raw: Methods;
@@ -56,6 +61,7 @@ export class Guard<Connection extends object> {
   readonly #tap: CommandTap | undefined;
   readonly #running = new Set<Promise<unknown>>();
   readonly #checks = new Map<Awaitable, string>();
+  readonly #borrowers = new Borrowers((fault) => this.#fail(fault), (fault) => this.veto(fault));
   #isOpen = true;
   #isFinishing = false;
   /** Whether a restart would lose nothing. */
@@ -85,6 +91,32 @@ export class Guard<Connection extends object> {
     guards.set(this.connection, this);
   }
 
+  /** The connection for one who has asked a pool for it, and will release it. */
+  lend(): Connection {
+    const borrower = {};
+    const listeners: [event: unknown, listener: unknown][] = [];
+    const release = () => {
+      // The connection goes back to the real pool later, and must not collect them.
+      for (const [event, listener] of listeners.splice(0)) this.#raw.removeListener!(event, listener);
+    };
+    const listen = (method: string) => (event: unknown, listener: unknown) => {
+      this.#raw[method]!(event, listener);
+      listeners.push([event, listener]);
+      return lent;
+    };
+    const own: Record<string | symbol, unknown> = { release, end: release, destroy: release, on: listen("on"), once: listen("once") };
+    const lent = new Proxy(this.#raw, {
+      get: (_raw, name) => {
+        if (Object.hasOwn(own, name)) return own[name];
+        return typeof name === "symbol" && /dispose/i.test(String(name)) ? release : this.#member(name, borrower);
+      },
+      // Libraries mark their connections. The pool's next user must not inherit that.
+      set: (_raw, name, value) => Reflect.set(own, name, value),
+    }) as Connection;
+    guards.set(lent, this);
+    return lent;
+  }
+
   /** The transaction must not commit, for the reason `fault`, unless the call is awaited before. */
   requireAwait(call: Awaitable, fault: string): void {
     this.#checks.set(call, fault);
@@ -106,6 +138,7 @@ export class Guard<Connection extends object> {
   /** Makes the transaction that a library has just begun the branch itself, so that its COMMIT is refused. */
   adopt(): void {
     [this.#nested, this.#isEmpty] = [undefined, false];
+    this.#borrowers.passTurn();
   }
 
   /** Checks a statement whose result is a stream. The caller sends it. */
@@ -144,14 +177,14 @@ export class Guard<Connection extends object> {
     return this.close();
   }
 
-  #member(name: string | symbol): unknown {
+  #member(name: string | symbol, borrower: object = this): unknown {
     const member = this.#raw[name];
     // Both lead to statements that do not pass through here.
     if (this.#dialect === "mysql" && (name === "connection" || name === "prepare")) this.#isEmpty = false;
     if (typeof member !== "function" || name === "constructor") return member;
-    if (name === "query" || name === "execute" || name === "batch") return (...values: unknown[]) => this.#call(name, values);
+    if (name === "query" || name === "execute" || name === "batch") return (...values: unknown[]) => this.#call(name, values, borrower);
     const statement = STATEMENTS.get(String(name));
-    if (statement) return (...values: unknown[]) => this.#call("query", [statement, ...values]);
+    if (statement) return (...values: unknown[]) => this.#call("query", [statement, ...values], borrower);
     return (...values: unknown[]) => {
       // The symbols are those of `await using`.
       if (OWNERS_METHODS.includes(String(name)) || (typeof name === "symbol" && /dispose/i.test(String(name)))) {
@@ -163,7 +196,7 @@ export class Guard<Connection extends object> {
   }
 
   /** Knex passes a callback, other callers expect a promise. */
-  #call(method: string, values: unknown[]): unknown {
+  #call(method: string, values: unknown[], borrower: object): unknown {
     // A cursor or a stream of `pg`.
     if (hasMethod(values[0], "submit")) {
       try {
@@ -175,18 +208,18 @@ export class Guard<Connection extends object> {
     }
     const callback = values.at(-1);
     if (typeof callback !== "function") {
-      const send = () => this.#track(method, values);
+      const send = () => this.#track(method, values, borrower);
       return this.#dialect === "mysql" && method === "query" ? CommandTap.withStream(this.#tap, send) : send();
     }
-    void this.#track(method, values.slice(0, -1)).then(
+    void this.#track(method, values.slice(0, -1), borrower).then(
       (result) => callback(null, ...(this.#dialect === "mysql" ? (result as unknown[]) : [result])),
       (error: unknown) => callback(error),
     );
     return undefined;
   }
 
-  async #track(method: string, values: unknown[]): Promise<unknown> {
-    const running = this.#run(method, values);
+  async #track(method: string, values: unknown[], borrower: object): Promise<unknown> {
+    const running = this.#run(method, values, borrower);
     this.#running.add(running);
     try {
       const result = await running;
@@ -195,6 +228,7 @@ export class Guard<Connection extends object> {
     } catch (error) {
       explainImplicitCommit(error);
       this.lastError = error;
+      if (this.errors.length < MAX_ERRORS) this.errors.push(error);
       if (this.#isFinishing) this.#fault ??= `a statement that was not awaited has failed: ${messageOf(error)}`;
       if (this.#nested) this.#nested.lastError = messageOf(error);
       throw error;
@@ -203,14 +237,22 @@ export class Guard<Connection extends object> {
     }
   }
 
-  async #run(method: string, values: unknown[]): Promise<unknown> {
+  async #run(method: string, values: unknown[], borrower: object): Promise<unknown> {
+    const reading = readSql(sqlOf(values[0]), this.#dialect);
+    const turn = this.#borrowers.findTurn(borrower, reading.control);
+    if (turn) await turn;
     // If the restart fails, a statement that was queued behind it would commit by itself.
     while (this.#restarting) await this.#restarting;
     this.#checkOpen();
-    const reading = readSql(sqlOf(values[0]), this.#dialect);
     if (reading.control === "unsupported") this.#refuseControl();
-    if (reading.control === "begin") return this.#begin(reading, values[0]);
-    if (reading.control) return this.#end(reading.control);
+    this.#borrowers.admit(borrower, reading.control);
+    if (reading.control) {
+      try {
+        return await (reading.control === "begin" ? this.#begin(reading, values[0], borrower) : this.#end(reading.control));
+      } finally {
+        if (!this.#nested && this.#borrowers.isInTransaction(borrower)) this.#borrowers.passTurn();
+      }
+    }
     if (reading.setTransaction && this.#isEmpty && !this.#nested) {
       return this.#restartWith([...this.#settings, reading.setTransaction]);
     }
@@ -219,11 +261,11 @@ export class Guard<Connection extends object> {
     return this.#raw[method]!(...values);
   }
 
-  async #begin({ modes }: Reading, statement: unknown): Promise<unknown> {
+  async #begin({ modes }: Reading, statement: unknown, borrower: object): Promise<unknown> {
     const isPostgres = this.#dialect === "postgres";
     // PostgreSQL accepts a BEGIN within a transaction and applies its options, so programs may send one without a COMMIT.
-    // Knex and Drizzle pass objects, not strings.
-    const mayStayOpen = isPostgres && typeof statement === "string";
+    // Knex and Drizzle pass objects, not strings. On a connection of a pool, work without its COMMIT is not kept.
+    const mayStayOpen = isPostgres && typeof statement === "string" && borrower === this;
     if (this.#nested?.mayStayOpen && this.#nested.hasModes) [this.#nested, this.#isEmpty] = [undefined, false];
     // With two at a time, the rollback of one would undo work of the other.
     if (this.#nested) this.#fail("a nested transaction is already open: await it, or nest the next one through it");

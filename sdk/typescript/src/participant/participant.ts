@@ -5,7 +5,6 @@
  * cases they ask the cluster about branches that stay prepared without an outcome.
  */
 
-import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as grpc from "@grpc/grpc-js";
 import type { Client } from "../client/client.js";
@@ -14,6 +13,8 @@ import { type Message, errorDetail, isXid, method, service, xidBytes, xidText } 
 import { BalancerSearch } from "../rpc/balancer.js";
 import { Unknown, exposedToken, pauseMs, within } from "../rpc/call.js";
 import { isLocal } from "../rpc/loopback.js";
+import { readPem } from "../rpc/tls.js";
+import { outsideTransaction } from "../services/context.js";
 import type { BranchCall, BranchId, OnePhaseCall, OnePhaseReply, PrepareCall, PrepareReply, SettleReply, Stamp } from "./calls.js";
 import { replyText } from "./parking.js";
 import { RunningCalls } from "./running-calls.js";
@@ -179,7 +180,8 @@ export class Participants {
   /** Reports the error of a participant's function. The cluster gets only its message. */
   async #reporting<T>(where: { resource: string; call: Call; branch?: BranchId }, work: () => Promise<T>): Promise<T> {
     try {
-      return await work();
+      // gRPC calls in the context of its connection, which a transaction may have opened.
+      return await outsideTransaction(work);
     } catch (error) {
       (this.options.onError ?? logError)(error, where);
       throw error;
@@ -393,6 +395,7 @@ function isNode(names: string | undefined): boolean {
 }
 
 function serverCredentials({ ca, cert, key }: EndpointTls): grpc.ServerCredentials {
-  const pair = { cert_chain: readFileSync(cert), private_key: readFileSync(key) };
-  return grpc.ServerCredentials.createSsl(readFileSync(ca), [pair], true);
+  const read = (path: string) => Buffer.from(readPem(path));
+  const pair = { cert_chain: read(cert), private_key: read(key) };
+  return grpc.ServerCredentials.createSsl(read(ca), [pair], true);
 }

@@ -142,10 +142,10 @@ export interface Status {
   branches: BranchStatus[];
   /** What the steps of a saga have returned, by their numbers. */
   results: Map<number, unknown>;
-  /** The same results as exact bytes. The client always sets it. */
-  rawResults?: Map<number, Buffer>;
-  /** Whether there were results that the cluster no longer keeps. The client always sets it. */
-  resultsDropped?: boolean;
+  /** The same results as exact bytes. */
+  rawResults: Map<number, Buffer>;
+  /** Whether there were results that the cluster no longer keeps. */
+  resultsDropped: boolean;
 }
 
 /** A branch of a transaction. */
@@ -163,6 +163,7 @@ export interface ErrorDetail {
   code: number;
   leaderAddress: string;
   retryAfterMs: number;
+  frozen: boolean;
 }
 
 /** @internal */
@@ -203,32 +204,23 @@ export function readResult(value: Buffer): unknown {
   }
 }
 
-/** Codes that a node sends with the gRPC status of the same number: FORBIDDEN with UNAUTHENTICATED. */
-const SAME_AS_STATUS = [16];
-
 /** Reads the trailers of a failed call. Undefined if the error does not come from Verdict. */
-export function errorDetail(error: { code: number; details: string; metadata?: Metadata }): ErrorDetail | undefined {
+export function errorDetail(error: { metadata?: Metadata }): ErrorDetail | undefined {
   const encoded = error.metadata?.get("grpc-status-details-bin")[0];
   if (!(encoded instanceof Buffer)) return undefined;
-  const outer = fields(encoded);
   // google.rpc.Status: its third field holds the details, each a google.protobuf.Any.
-  for (const packed of outer.get(3) ?? []) {
+  for (const packed of fields(encoded).get(3) ?? []) {
     const any = fields(packed as Buffer);
     if (!String(any.get(1)?.[0]).endsWith("/verdict.v1.ErrorDetail")) continue;
     return readDetail(fields((any.get(2)?.[0] ?? Buffer.alloc(0)) as Buffer));
   }
-  // A node with `bare_error_details` sends the detail alone, and always with a text. In the same fields, a proxy's
-  // google.rpc.Status has the call's status, a text, and messages.
-  const bare = readDetail(outer);
-  const repeatsStatus = bare.code === error.code && !SAME_AS_STATUS.includes(error.code);
-  const isRpcStatus = repeatsStatus || outer.get(2)?.[0] instanceof Buffer || /\p{Cc}/u.test(bare.leaderAddress);
-  return error.details && bare.code && !isRpcStatus ? bare : undefined;
+  return undefined;
 }
 
 function readDetail(detail: ReturnType<typeof fields>): ErrorDetail {
   const number = (field: number) => detail.get(field)?.find((value) => typeof value === "number") ?? 0;
   const leaderAddress = String(detail.get(3)?.find((value) => value instanceof Buffer) ?? "");
-  return { code: number(1), leaderAddress, retryAfterMs: number(4) };
+  return { code: number(1), leaderAddress, retryAfterMs: number(4), frozen: number(5) !== 0 };
 }
 
 /** The fields of an encoded message that has only varints and length-delimited fields. None if it is anything else. */

@@ -120,6 +120,8 @@ const FIRST_PAUSE_MS = 10;
 const MAX_PAUSE_MS = 1000;
 /** The calls that come before any work. Others without an own xid may ask about the work of another client. */
 const FIRST_CALLS = ["Operator/ClusterStatus", "Sessions/Open"];
+const MISSING_SERVICE = "the node is older than 0.1.5, or a proxy does not pass the service: "
+  + "upgrade the node, or pass all paths that begin with /verdict.v1.";
 
 /** Sends the calls of a client, and finds the leader. */
 export class Caller {
@@ -127,13 +129,9 @@ export class Caller {
   readonly holds: Holds;
   readonly routes: Routes;
   readonly xidClock = new XidClock();
-  /** Whether the application allows names, and a reply has shown that the cluster reads them. */
-  namesBranches = false;
-  /** Whether a reply has shown that the cluster reads where in its database a branch was prepared. */
-  sendsOrigins = false;
+  readonly namesBranches: boolean;
   readonly tls: Tls | undefined;
   readonly insecure: boolean;
-  readonly #allowsNames: boolean;
   readonly #credentials: grpc.ChannelCredentials;
   readonly #options: grpc.ClientOptions;
   readonly #token: string | undefined;
@@ -156,7 +154,7 @@ export class Caller {
     this.routes = new Routes(nodes, probe, (known) => this.holds.setNodes(known), isRedialDue, (node) => this.mayCall(node));
     if (!this.routes.pick()) throw new TypeError("name at least one node, such as 127.0.0.1:7401");
     this.deadlineMs = options.deadlineMs ?? 10_000;
-    this.#allowsNames = options.nameBranches ?? true;
+    this.namesBranches = options.nameBranches ?? true;
     const env = options.ignoreEnvironment ? {} : process.env;
     this.#token = options.token ?? (env.VERDICT_TOKEN || undefined);
     const tls = options.tls ?? tlsFromEnvironment(env);
@@ -187,26 +185,20 @@ export class Caller {
   /** Like `call`, for Begin, Commit and RunSaga. Under overload, work that has not begun waits for its turn. */
   async start<Reply>(
     work: Work, resources: string[], path: string, request: Message, withinMs = 0, isAnswer?: (reply: Reply) => boolean,
-    ifUnimplemented?: Refused,
   ): Promise<Reply> {
     // A saga may get another xid while this request waits for its turn.
     const { own } = work;
-    if (work.hasBegun) return this.call<Reply>(path, request, withinMs, isAnswer, undefined, ifUnimplemented, own);
+    if (work.hasBegun) return this.call<Reply>(path, request, withinMs, isAnswer, undefined, own);
     const turn = await this.#pacer.enter(resources, this.deadlineMs / 4);
     if (!turn) throw new Refused("OVERLOADED", "the call was not sent: this client starts more work than the cluster takes now");
     work.hasBegun = true;
     let reply: Reply | undefined;
     try {
-      reply = await this.call<Reply>(path, request, withinMs, isAnswer, turn, ifUnimplemented, own);
+      reply = await this.call<Reply>(path, request, withinMs, isAnswer, turn, own);
       return reply;
     } finally {
       this.#pacer.leave(turn, reply !== undefined);
     }
-  }
-
-  /** Like `call`, for a method that an older node lacks. Returns `otherwise` then. */
-  callIfOffered<Reply>(path: string, request: Message, otherwise: Reply): Promise<Reply> {
-    return this.call(path, request, 0, undefined, undefined, otherwise);
   }
 
   /**
@@ -215,7 +207,7 @@ export class Caller {
    */
   async call<Reply>(
     path: string, request: Message, withinMs = 0, isAnswer: (reply: Reply) => boolean = () => true, turn?: Turn,
-    ifUnimplemented?: Reply | Refused, own?: OwnXid,
+    own?: OwnXid,
   ): Promise<Reply> {
     const data = method(path).requestSerialize(request);
     const by = (turn?.askedAt ?? performance.now()) + this.deadlineMs + withinMs;
@@ -234,15 +226,14 @@ export class Caller {
         (error: grpc.ServiceError) => {
           own?.recordFailure(error);
           isUnsent = wasUnsent(error);
-          return ifUnimplemented && error.code === grpc.status.UNIMPLEMENTED ? { reply: ifUnimplemented } : this.recordFailure(node, error);
+          // A proxy may have passed an earlier attempt. A refusal would then hide work that runs.
+          if (error.code === grpc.status.UNIMPLEMENTED && own?.wasSentBefore) throw new Unknown(MISSING_SERVICE);
+          return this.recordFailure(node, error);
         },
       );
       this.#mayHaveReached ||= !isUnsent;
       if (own?.abort) return own.abort as Reply;
-      if ("reply" in failure) {
-        if (failure.reply instanceof Refused) throw failure.reply;
-        return failure.reply;
-      }
+      if ("reply" in failure) return failure.reply;
       if (failure.refusal) throw failure.refusal;
       // An attempt that the deadline has cut short tells less than the error before it.
       if (!(failure.timedOut && last && left < attemptMs)) last = `${node}: ${failure.text}`;
@@ -304,7 +295,7 @@ export class Caller {
         const [asIs, metadata, deadline] = [(bytes: Buffer) => bytes, this.metadata(), Date.now() + timeoutMs];
         return connection.makeUnaryRequest(fullPath, asIs, asIs, data, metadata, { deadline }, reply).on("metadata", (headers) => {
           this.#recordReply(node, headers.get("verdict-members").join(","), String(headers.get("verdict-leader-address")[0] ?? ""));
-          this.#learnOffers(headers);
+          this.xidClock.learn(headers);
           date = headers.get(XID_DATE).join(",");
           // A tracing library adds this header, for which a call in the stream has no place.
           const isTraced = metadata.get("traceparent").length > 0;
@@ -371,14 +362,8 @@ export class Caller {
 
   /** Records the members that a reply names, and its date for xids. */
   learn(headers: grpc.Metadata): void {
-    this.#learnOffers(headers);
-    this.#setMembers(headers.get("verdict-members").join(","));
-  }
-
-  #learnOffers(headers: grpc.Metadata): void {
     this.xidClock.learn(headers);
-    this.namesBranches ||= this.#allowsNames && headers.get("verdict-branch-names")[0] === "1";
-    this.sendsOrigins ||= headers.get("verdict-vote-origins")[0] === "1";
+    this.#setMembers(headers.get("verdict-members").join(","));
   }
 
   #setMembers(list: string): void {
@@ -450,7 +435,7 @@ export class Caller {
   recordFailure(node: string, error: grpc.ServiceError & { health?: Health }): Failure {
     this.learnFromError(error);
     const detail = errorDetail(error);
-    const text = error.details || error.message;
+    const text = failureText(error);
     const next = classify(error.code, detail?.code ?? 0);
     const failure = { ...NO_FLAGS, text, pauseMs: detail?.retryAfterMs ?? 0, isReply: Boolean(detail) };
     if (detail) this.routes.recordAnswer(node);
@@ -512,8 +497,13 @@ export function classify(status: grpc.status, code: number): Retry | RefusalCode
   if (code === NOT_LEADER) return "RETRY_AT_LEADER";
   if (code === INTERRUPTED || code === STORAGE) return "RETRY_ANYWHERE";
   // The error comes from the connection or a proxy. OUT_OF_RANGE: the message is larger than a node accepts.
-  if (status === grpc.status.OUT_OF_RANGE) return "INVALID";
+  if (status === grpc.status.OUT_OF_RANGE || status === grpc.status.UNIMPLEMENTED) return "INVALID";
   return status === grpc.status.RESOURCE_EXHAUSTED ? "RETRY_LATER" : "RETRY_ANYWHERE";
+}
+
+/** @internal */
+export function failureText(error: grpc.ServiceError): string {
+  return error.code === grpc.status.UNIMPLEMENTED ? MISSING_SERVICE : error.details || error.message;
 }
 
 /** Whether the call can be repeated. */

@@ -1,7 +1,7 @@
 /** After a restore, xids from before some time are frozen. Nodes then tell clients which time to give new ones. */
 
 import * as grpc from "@grpc/grpc-js";
-import { type TransactionStatus, bornMs, method, xidBytes } from "./api.js";
+import { type TransactionStatus, bornMs, errorDetail, method, xidBytes } from "./api.js";
 
 export const XID_DATE = "verdict-xid-date";
 const NOT_RUN = { code: "FROZEN", text: "the cluster was restored from a backup, and this work has not run: run it again", retryable: true };
@@ -78,6 +78,11 @@ export class OwnXid {
     return this.#attempts === 0 && !this.hasLocalWork;
   }
 
+  /** Whether a node may have got the xid before the latest attempt. */
+  get wasSentBefore(): boolean {
+    return this.#attempts > 1;
+  }
+
   /** Returns whether it may be sent. */
   beginAttempt(): boolean {
     this.#attempts += 1;
@@ -90,7 +95,8 @@ export class OwnXid {
     const offer = readOffer(metadata);
     // The date has advanced at half speed since the lost cluster stopped.
     const isNew = offer && (performance.now() - this.#madeAt) / 2 < offer.dateMs - offer.frozenBeforeMs;
-    if ((isNew || this.#attempts === 1) && details.startsWith("FROZEN") && offer && bornMs(this.xid) < offer.frozenBeforeMs) {
+    const isFrozen = errorDetail({ metadata })?.frozen && offer && bornMs(this.xid) < offer.frozenBeforeMs;
+    if (isFrozen && (isNew || this.#attempts === 1)) {
       const empty = method<TransactionStatus>("Transactions/Get").responseDeserialize(Buffer.alloc(0));
       this.abort = { ...empty, xid: xidBytes(this.xid), state: "DECIDED", outcome: "ABORTED", reason: { ...NOT_RUN, sourceCode: "" } };
     }

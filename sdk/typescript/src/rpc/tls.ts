@@ -23,9 +23,22 @@ export function tlsFromEnvironment(env: NodeJS.ProcessEnv): Tls | undefined {
   return { ca, cert, key, serverName };
 }
 
+/**
+ * Editors on Windows add a byte-order mark, and a file that was joined from several can have marks in the middle.
+ * @internal
+ */
+export function readPem(path: string): string {
+  const bytes = readFileSync(path);
+  try {
+    return new TextDecoder("utf-8", { fatal: true }).decode(bytes).replaceAll("\uFEFF", "");
+  } catch (cause) {
+    throw new TypeError(`${path} is not UTF-8`, { cause });
+  }
+}
+
 /** @internal */
 export function loadTls({ ca, cert, key, serverName }: Tls): Credentials["tls"] {
   if (!cert !== !key) throw new TypeError("TLS needs a certificate and its key, or neither");
-  const read = (path: string | undefined) => (path ? readFileSync(path, "utf8") : undefined);
+  const read = (path: string | undefined) => (path ? readPem(path) : undefined);
   return { ca: read(ca), key: read(key), cert: read(cert), servername: serverName };
 }

@@ -59,11 +59,11 @@ export class Saga {
     private readonly senderCommits = false,
   ) {
     if (options.keepAborted && !key) throw new Refused("INVALID", "keepAborted needs a key: it keeps the key of an aborted saga taken");
-    this.#work = { hasBegun: false, own: this.#makeXid(options.timeLimitMs) };
+    this.#work = { hasBegun: false, own: this.#makeXid() };
   }
 
-  #makeXid(timeLimitMs = 0): OwnXid {
-    return new OwnXid(sagaXid(this.client.caller.xidClock.nowMs(), timeLimitMs));
+  #makeXid(): OwnXid {
+    return new OwnXid(sagaXid(this.client.caller.xidClock.nowMs(), this.options.timeLimitMs ?? 0));
   }
 
   /** The id of the saga's transaction, unless another saga has its key. */
@@ -99,23 +99,13 @@ export class Saga {
   /** @internal */
   async send(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
     const { own } = this.#work;
-    let reply = await this.#submitToAnyVersion(replyWhen, withinMs, isAnswer);
+    let reply = await this.#submit(replyWhen, withinMs, isAnswer);
     if (reply === own.abort && (this.key || !this.#isXidKnown || this.#work.own !== own)) {
-      if (this.#work.own === own) this.#work.own = this.#makeXid(this.options.timeLimitMs);
-      reply = await this.#submitToAnyVersion(replyWhen, withinMs, isAnswer);
+      if (this.#work.own === own) this.#work.own = this.#makeXid();
+      reply = await this.#submit(replyWhen, withinMs, isAnswer);
     }
     if (reply === this.#work.own.abort && replyWhen === "SUBMITTED") throw new Aborted(this.#work.own.xid, readDecision(reply));
     return reply;
-  }
-
-  async #submitToAnyVersion(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
-    const sent = this.#work.own.xid;
-    return this.#submit(replyWhen, withinMs, isAnswer).catch((error: unknown) => {
-      if (!(error instanceof Refused && error.code === "SKEWED" && xidBytes(sent)[6] === 0x7f)) throw error;
-      // Before cluster version 5 a postdated xid counts as a wrong clock, so nothing has run under it.
-      if (this.#work.own.xid === sent) this.#work.own = this.#makeXid();
-      return this.#submit(replyWhen, withinMs, isAnswer);
-    });
   }
 
   async #submit(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
@@ -125,8 +115,7 @@ export class Saga {
     const resources = this.#steps.map(({ resource }) => resource as string);
     if (this.#references.length > 0) {
       const web = { saga, keepAborted, references: this.#references };
-      const tooOld = new Refused("INVALID", "references need cluster version 6: upgrade the nodes");
-      return this.client.caller.start(this.#work, resources, "WebSteps/RunSaga", web, withinMs, isAnswer, tooOld);
+      return this.client.caller.start(this.#work, resources, "WebSteps/RunSaga", web, withinMs, isAnswer);
     }
     const [path, request] = keepAborted ? ["Sagas/Run", { saga, keepAborted }] : ["Transactions/RunSaga", saga];
     return this.client.caller.start(this.#work, resources, path, request, withinMs, isAnswer);

@@ -10,7 +10,6 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { Client } from "../client/client.js";
 import { WatchedPromise } from "../core/awaited.js";
 import { isXid, payloadBytes, xidText } from "../rpc/api.js";
-import { HeldResponse } from "./held-response.js";
 
 /** How many branches and calls each caller can number. */
 export const MAX_STEP = 255;
@@ -36,7 +35,7 @@ export class InvalidContext extends Error {
 
 /** What has to wait for the enlists of a context: a response, or the commit of the transaction that has made the context. */
 interface EnlistOwner {
-  add(name: string, enlist: WatchedPromise<void>): unknown;
+  add(name: string, enlist: () => Promise<void>, client: Client): WatchedPromise<void>;
 }
 
 const owners = new WeakMap<TransactionContext, EnlistOwner>();
@@ -50,6 +49,7 @@ export function ownedBy(owner: EnlistOwner | undefined, context: TransactionCont
 /** The transaction that a call belongs to, and the branch number that is reserved for the called service. */
 export class TransactionContext implements TransactionScope {
   #lastCall = 0;
+  #hasEnlisted = false;
 
   /** Others than tests use `callContext` or `extract`. */
   constructor(
@@ -75,16 +75,24 @@ export class TransactionContext implements TransactionScope {
   /**
    * Enlists the called service as a branch. Its participant gets the payload when the caller commits, and does the work then.
    *
-   * After `Refused`, do nothing. After `Unknown`, reply with an error: the caller repeats its call or rolls back.
+   * After `Refused`, do nothing. After `Unknown`, reply with an error: the caller repeats its call or rolls back. A context has one
+   * branch. For each further one, use `callContext().enlist`.
    */
   enlist(client: Client, resource: string, payload: Uint8Array | string): Promise<void> {
-    const call = WatchedPromise.of(this.#enlist(client, resource, payload));
-    owners.get(this)?.add(`${resource}: enlist`, call);
-    return call;
+    const enlist = () => this.#enlist(client, resource, payload);
+    return owners.get(this)?.add(`${resource}: enlist`, enlist, client) ?? WatchedPromise.of(enlist());
   }
 
   async #enlist(client: Client, resource: string, payload: Uint8Array | string): Promise<void> {
-    await client.enlist(this.xid, { number: this.branch, resource, payload: payloadBytes(payload) });
+    // The cluster would take an equal payload for a repeat, and do the work once.
+    if (this.#hasEnlisted) throw new Error(`${resource}: this context has a branch already: use callContext().enlist for a further one`);
+    this.#hasEnlisted = true;
+    try {
+      await client.enlist(this.xid, { number: this.branch, resource, payload: payloadBytes(payload) });
+    } catch (error) {
+      this.#hasEnlisted = false;
+      throw error;
+    }
   }
 
   /**
@@ -98,7 +106,8 @@ export class TransactionContext implements TransactionScope {
   }
 }
 
-const storage = new AsyncLocalStorage<TransactionScope>();
+/** @internal */
+export const storage = new AsyncLocalStorage<TransactionScope | undefined>();
 
 /** The transaction of the running function: that of `client.run`, or the context of the request that is being served. */
 export function currentTransaction(): TransactionScope | undefined {
@@ -106,46 +115,13 @@ export function currentTransaction(): TransactionScope | undefined {
 }
 
 /** Runs a function, in which `currentTransaction` returns `scope`. */
-export function runInScope<T>(scope: TransactionScope, work: () => T): T {
+export function runInScope<T>(scope: TransactionScope | undefined, work: () => T): T {
   return storage.run(scope, work);
 }
 
-/**
- * Makes middleware for Express and other frameworks with functions `(request, response, next)`. In the handlers behind it,
- * `currentTransaction` returns the `TransactionContext` of the request. A request with an invalid context is refused.
- *
- * The response waits for the request's enlists. If one that was not awaited fails, the caller gets an error instead.
- */
-export function transactionMiddleware() {
-  return (
-    request: { headers: Record<string, string | string[] | undefined> }, response: unknown, next: (error?: unknown) => void,
-  ): void => {
-    let context: TransactionContext | undefined;
-    try {
-      context = TransactionContext.extract(request.headers);
-    } catch (error) {
-      next(error);
-      return;
-    }
-    if (context) runInScope(ownedBy(HeldResponse.of(response), context), () => next());
-    else next();
-  };
-}
-
-/**
- * Makes a `fetch` that adds the context of the current transaction to each request. Use it for your own services only.
- *
- * A repeated request must have the same context. So make it yourself if you repeat requests, with
- * `{ headers: transaction.callContext().headers() }`: it is not replaced.
- */
-export function transactionFetch(fetch: typeof globalThis.fetch = globalThis.fetch): typeof globalThis.fetch {
-  return (input, init) => {
-    const headers = new Headers(init?.headers ?? (input instanceof Request ? input.headers : undefined));
-    const scope = currentTransaction();
-    if (!scope || headers.has("verdict-xid")) return fetch(input, init);
-    for (const [name, value] of Object.entries(scope.callContext().headers())) headers.set(name, value);
-    return fetch(input, { ...init, headers });
-  };
+/** Runs a function that belongs to no transaction. */
+export function outsideTransaction<T>(work: () => T): T {
+  return storage.run(undefined, work);
 }
 
 /** The branch number for a call that the service with the number `branch` makes. `step` numbers its calls, from 1. */
@@ -178,7 +154,7 @@ function readXid(text: string): string {
   return xidText(Buffer.from(text.replace(/^urn:uuid:|[-{}]/gi, ""), "hex"));
 }
 
-function readHeader(headers: HeaderSource, name: string): string | undefined {
+export function readHeader(headers: HeaderSource, name: string): string | undefined {
   const value = typeof headers.get === "function" ? headers.get(name) : (headers as Record<string, string | string[]>)[name];
   if (value === null || value === undefined || (Array.isArray(value) && value.length === 0)) return undefined;
   // Node joins repeated headers with a comma, which makes them invalid.

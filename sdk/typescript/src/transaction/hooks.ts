@@ -7,10 +7,13 @@ export interface BranchHooks {
   /** Runs before any branch is prepared. If it throws, its branch refuses. */
   beforeCommit?(): Promise<void>;
   beforeRollback?(): Promise<void>;
+  /** Whether the application has code that runs after a commit. */
+  hasAfterCommit?(): boolean;
   /** Runs when all connections are back in their pools. */
   afterEnd(isCommitted: boolean): Promise<void>;
 }
 
+export const NO_AFTER_COMMIT = "a hook after the commit cannot run in work that joins a transaction: add an event to the outbox instead";
 export const HOOK_FAILED = "VERDICT_HOOK_FAILED";
 
 function warnOfFailure(error: unknown): void {
@@ -24,6 +27,10 @@ export class Hooks {
 
   get isEmpty(): boolean {
     return this.#branches.length === 0;
+  }
+
+  get hasAfterCommit(): boolean {
+    return this.#branches.some((hooks) => hooks.hasAfterCommit?.());
   }
 
   add(hooks: BranchHooks): void {

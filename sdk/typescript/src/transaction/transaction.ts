@@ -1,8 +1,9 @@
 /** A transaction, and branches that the client prepares and settles itself. */
 
-import type { Client, Session } from "../client/client.js";
+import type { AtomicOptions, Client, Session } from "../client/client.js";
 import { type Awaitable, NeededCalls, WatchedPromise } from "../core/awaited.js";
-import { diagnostic } from "../core/report.js";
+import { diagnostic, messageOf } from "../core/report.js";
+import type { Connect } from "../db/lease.js";
 import {
   type Decision, type Outcome, type Settlement, type TransactionStatus, markedXid, newXid, payloadBytes, readDecision, readStatus,
   xidBytes, xidRandom,
@@ -11,13 +12,18 @@ import { Refused, Unknown, Unreachable, hasOutcome, within } from "../rpc/call.j
 import { OwnXid } from "../rpc/dating.js";
 import type { Hold } from "../rpc/holds.js";
 import type { Work } from "../rpc/pacing.js";
-import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy, runInScope } from "../services/context.js";
+import { Calls, type Failure } from "../services/calls.js";
+import { MAX_STEP, TransactionContext, type TransactionScope, currentTransaction, ownedBy, runInScope } from "../services/context.js";
+import type { IncomingCall } from "../services/incoming.js";
+import type { PreparedBranch } from "../services/votes.js";
 import { Aborted, warnIfUnread } from "./aborted.js";
 import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, findDamage, recordSettlements } from "./doubtful-ends.js";
 import { Existing } from "./existing.js";
 import { explainNoRetry, findConflict, isInterruption, isOwnRollback } from "./failures.js";
-import { Hooks } from "./hooks.js";
+import { Hooks, NO_AFTER_COMMIT } from "./hooks.js";
+import { findLateness, limitPoolWait, randomBranchNumber } from "./joined.js";
 import { KeptConnections } from "./kept-connections.js";
+import { SharedSessions } from "./shared-sessions.js";
 
 /** Options of a transaction. */
 export interface TransactionOptions {
@@ -28,6 +34,8 @@ export interface TransactionOptions {
   voteTimeoutMs?: number;
   /** The session that the transaction belongs to. */
   session?: Session;
+  /** Makes a transaction of its own within another one, or within a request that has joined one. It commits even if that one aborts. */
+  independent?: boolean;
 }
 
 /** How a branch that the client drives itself has voted. */
@@ -73,6 +81,10 @@ export interface LocalBranch {
   dropsConnection?: boolean;
   /** Called before `settle` if the cluster has ended the prepared branch as decided. @internal */
   noticeSettlement?(): void;
+  /** Gives back the connection of a prepared branch that the cluster will settle. The default is `release`. @internal */
+  forget?(): void;
+  /** The first errors of the application's statements. @internal */
+  readonly errors?: unknown[];
 }
 
 interface Branch extends EndingBranch {
@@ -86,6 +98,8 @@ const MAX_PAYLOAD = 4096;
 const DEFAULT_VOTE_TIMEOUT_MS = 10_000;
 /** The default of `timeouts.max_vote`. */
 const DEFAULT_PREPARE_TIMEOUT_MS = 60_000;
+/** What a called service gets if the transaction has no timeout. */
+const DEFAULT_CALL_TIMEOUT_MS = 60_000;
 const THREAD_START_TIMEOUT_MS = 10_000;
 
 /**
@@ -100,6 +114,10 @@ export class Transaction implements TransactionScope {
   decision?: Decision;
   /** @internal */
   readonly work: Work;
+  /** @internal */
+  readonly calls: Calls;
+  /** @internal */
+  readonly sessions = new SharedSessions();
   readonly #kept = new KeptConnections();
   readonly #hooks = new Hooks();
   readonly #branches: Branch[] = [];
@@ -111,6 +129,14 @@ export class Transaction implements TransactionScope {
   readonly #hold?: Hold;
   /** The xid is from before the client's first reply, and can be replaced because no other code has it. */
   #isUndated: boolean;
+  /** The request whose part of its caller's transaction this is. */
+  readonly #request?: IncomingCall;
+  /** Why the request is too late for its transaction, if it is. Asked at the first session. */
+  #lateness?: Promise<string | undefined>;
+  /** How many calls of `atomic` have joined, and not ended. */
+  #joinedBlocks = 0;
+  #deadline?: number;
+  #hasSentCommit = false;
   #lastNumber = 0;
   #lastResource?: number;
   #isEnding = false;
@@ -123,13 +149,19 @@ export class Transaction implements TransactionScope {
 
   /** @internal */
   constructor(
-    private readonly client: Client,
+    /** @internal */
+    readonly client: Client,
     xid: string,
     private readonly options: TransactionOptions,
     hold?: Hold,
+    request?: IncomingCall,
   ) {
-    this.#isUndated = client.caller.xidClock.mustAsk;
+    this.#request = request;
+    this.calls = request?.calls ?? new Calls();
+    this.sessions.isShared = request !== undefined;
+    this.#isUndated = !request && client.caller.xidClock.mustAsk;
     this.work = { hasBegun: false, own: new OwnXid(xid) };
+    if (request) this.work.own.beginAttempt();
     this.#hold = hold;
     // An own property, so that a copy or a log of the object has it.
     Object.defineProperty(this, "xid", { enumerable: true, get: this.#handOut });
@@ -162,6 +194,7 @@ export class Transaction implements TransactionScope {
     const [xid, { caller }] = [xidBytes(this.id), this.client];
     const hold = key ? this.#hold : undefined;
     hold?.coverKey(this);
+    if (timeoutMs) this.#deadline = performance.now() + timeoutMs;
     try {
       if (hold && caller.holds.starting) await within(THREAD_START_TIMEOUT_MS, caller.holds.starting, () => undefined);
       const sendsHolds = hold !== undefined && caller.holds.hasThread;
@@ -189,6 +222,7 @@ export class Transaction implements TransactionScope {
     if (bytes.length > MAX_PAYLOAD) {
       throw new RangeError(`the payload for ${resource} has ${bytes.length} bytes, at most ${MAX_PAYLOAD} are possible`);
     }
+    if (this.#request && this.#isEnding) throw new Error(`${resource}: the request has ended, so it accepts no more branches`);
     const branch = { number: this.#nextNumber(), resource, payload: bytes };
     this.#branches.push(branch);
     this.#hold?.handOut(this);
@@ -212,6 +246,7 @@ export class Transaction implements TransactionScope {
 
   /** Lets the client drive a branch: `commit` prepares it, sends its vote, and settles it. Add the branch first. */
   driveLocally(number: number, local: LocalBranch): void {
+    if (this.#request) throw new Error("a called service cannot drive a branch of its own kind: add one with a payload instead");
     this.#branch(number).local = local;
     this.work.own.hasLocalWork = true;
     if (this.#hold) this.#hold.drives = true;
@@ -240,10 +275,15 @@ export class Transaction implements TransactionScope {
   }
 
   async #beginLocal(resource: string, begin: (number: number) => Promise<LocalBranch>, present?: (hooks: Hooks) => unknown) {
-    const number = this.#nextNumber();
+    if (this.#isEnding) throw new Error(`${resource}: commit or rollback was requested, so the transaction accepts no more branches`);
+    const number = this.#request ? randomBranchNumber() : this.#nextNumber();
     this.#beginning.set(number, resource);
     let local: LocalBranch;
     try {
+      if (this.#request) {
+        await this.#request.checkCluster(this.client);
+        this.#lateness ??= findLateness(this.client, this.id);
+      }
       local = await begin(number);
     } finally {
       // A branch that comes too late also prevents a repeated commit.
@@ -265,6 +305,7 @@ export class Transaction implements TransactionScope {
    * others have prepared. If the participant is then unreachable, the transaction waits for it.
    */
   setLastResource(number: number): void {
+    if (this.#request) throw new Error("only the first caller of a transaction can choose its last resource");
     this.#lastResource = this.#branch(number).number;
   }
 
@@ -273,11 +314,167 @@ export class Transaction implements TransactionScope {
    * its own. A repeated call must use the same one again.
    */
   callContext(): TransactionContext {
+    if (this.#request) return this.#request.context.callContext();
     const { xid } = this;
     this.work.hasBegun = true;
     // The service calls the cluster.
     this.work.own.beginAttempt();
-    return ownedBy(this.#registrations, new TransactionContext(xid, this.#nextNumber()));
+    const add = (name: string, enlist: () => Promise<void>) => this.#registrations.add(name, WatchedPromise.of(enlist()));
+    return ownedBy({ add }, new TransactionContext(xid, this.#nextNumber()));
+  }
+
+  /** @internal */
+  get callOrigin(): Transaction | IncomingCall {
+    return this.#request ?? this;
+  }
+
+  /**
+   * Waits for the thread of the holds, because a called service prepares before it replies.
+   * @internal
+   */
+  async callerHeader(): Promise<string> {
+    const { starting } = this.client.caller.holds;
+    if (starting) await within(THREAD_START_TIMEOUT_MS, starting, () => undefined);
+    const cluster = await this.client.clusterId();
+    const leftMs = this.#deadline === undefined ? DEFAULT_CALL_TIMEOUT_MS : this.#deadline - performance.now();
+    return `${cluster} ${Math.max(1, Math.ceil(leftMs))}`;
+  }
+
+  /**
+   * Throws if work of this client cannot be a part of the transaction.
+   * @internal
+   */
+  async checkCluster(client: Client): Promise<void> {
+    if (client === this.client || (await client.clusterId()) === (await this.client.clusterId())) return;
+    throw new Error("the current transaction belongs to another cluster: pass { independent: true } to atomic");
+  }
+
+  /**
+   * Runs the function of an `atomic` within this transaction.
+   * @internal
+   */
+  async runJoined<T>(client: Client, work: (transaction: Transaction) => T | PromiseLike<T>, options: AtomicOptions): Promise<T> {
+    this.#joinedBlocks += 1;
+    this.sessions.isShared = true;
+    try {
+      if (this.#isEnding) throw new Error("atomic cannot join a transaction that has ended: await it, or pass { independent: true }");
+      if (options.key !== undefined || options.session) {
+        throw new Error("an atomic that joins a transaction has no key or session: pass it to the outermost one, or { independent: true }");
+      }
+      if (client !== this.client) await this.checkCluster(client);
+      const value = await runInScope(this, async () => await work(this));
+      if (this.decision) throw new Aborted(this.id, this.decision);
+      return value;
+    } catch (error) {
+      // Its writes cannot be told from the others.
+      if (!this.#isEnding) this.calls.fail({ text: `an atomic within the transaction has failed: ${messageOf(error)}`, cause: error });
+      throw error;
+    } finally {
+      this.#joinedBlocks -= 1;
+    }
+  }
+
+  /**
+   * Whether the branches are prepared for a caller, and then left to the cluster.
+   * @internal
+   */
+  get isJoined(): boolean {
+    return this.#request !== undefined;
+  }
+
+  /** @internal */
+  get hasBranches(): boolean {
+    return this.#branches.length + this.#beginning.size > 0;
+  }
+
+  /** @internal */
+  get ends(): EndingBranch[] {
+    return [...this.#branches, ...this.calls.ends];
+  }
+
+  /** @internal */
+  get mayBePartlyCommitted(): boolean {
+    return this.#mayBePartlyCommitted;
+  }
+
+  /**
+   * Requests can wait for each other's connections in a circle that no database sees.
+   * @internal
+   */
+  limitWait<Connection>(resource: string, connect: Connect<Connection>): Connect<Connection> {
+    return this.#request ? limitPoolWait(resource, connect, this.calls) : connect;
+  }
+
+  /** @internal */
+  dropConnections(): void {
+    for (const { local } of this.#branches) if (local) local.dropsConnection = true;
+  }
+
+  /**
+   * A framework turns each error into the same status, so this adds the error of a statement.
+   * @internal
+   */
+  explainRefusal(text: string): Failure {
+    const conflict = this.#statementErrors.find((error) => findConflict(error));
+    return { text: conflict ? `${text}: ${messageOf(conflict)}` : text };
+  }
+
+  /**
+   * Call it after the rollback, which shows whether a connection was lost.
+   * @internal
+   */
+  isConflict({ isConflict, isOfCall, cause }: Failure): boolean {
+    if (isConflict || isOfCall) return Boolean(isConflict);
+    return [cause, ...this.#statementErrors].some((error) => this.#isTransient(error));
+  }
+
+  get #statementErrors(): unknown[] {
+    return this.#branches.flatMap(({ local }) => local?.errors ?? []);
+  }
+
+  /**
+   * The end of a joined request. Returns its prepared branches, or rolls them back and leaves the reason in `calls`.
+   * @internal
+   */
+  async prepareForCaller(): Promise<PreparedBranch[]> {
+    const { calls } = this;
+    if (this.#rollbackReason !== undefined) calls.fail({ text: `the service rolled back: ${this.#rollbackReason}` });
+    const fail = (cause: unknown) => calls.fail({ text: messageOf(cause), cause });
+    if (!calls.failure) await this.runHooksBeforeCommit().catch(fail);
+    if (this.#hooks.hasAfterCommit) calls.fail({ text: NO_AFTER_COMMIT });
+    if (this.#registrations.isRunning) await this.#waitForRegistrations();
+    const fault = this.#findUnawaited();
+    if (fault !== undefined) calls.fail({ text: fault });
+    const isFirstEnd = !this.#isEnding;
+    this.#isEnding = true;
+    const lateness = calls.close() ? undefined : await this.#lateness;
+    if (lateness) calls.fail({ text: lateness });
+    const prepared = calls.failure ? [] : await Promise.all(this.#branches.map((branch) => this.#prepareForCaller(branch).catch(fail)));
+    if (calls.failure) {
+      await this.#abandonUnprepared(isFirstEnd);
+      // No vote has left this process, so the rollback needs no decision.
+      await this.#settle("ABORTED");
+      this.#releaseAll();
+    }
+    for (const { local, vote } of calls.failure ? [] : this.#branches) {
+      if ((await vote)?.staysOpen) await local?.settle("COMMITTED");
+      else if (local?.forget) local.forget();
+      else local?.release?.();
+    }
+    await this.#hooks.afterEnd(this.id, calls.failure ? "ABORTED" : "COMMITTED");
+    return calls.failure ? [] : prepared.filter((branch) => branch !== undefined);
+  }
+
+  async #prepareForCaller(branch: Branch): Promise<PreparedBranch | undefined> {
+    const { number, resource } = branch;
+    if (!branch.local) {
+      await this.#request?.checkCluster(this.client);
+      branch.credential ??= await this.client.enlist(this.id, { number, resource, payload: branch.payload });
+      return undefined;
+    }
+    const { vote, reason, payload } = await this.#prepare(branch);
+    if (vote === "REFUSED") this.calls.fail({ text: reason?.text ?? `${resource} has refused`, isConflict: reason?.retryable });
+    return vote === "PREPARED" ? { number, resource, payload, vote, forgotten: true } : undefined;
   }
 
   /**
@@ -287,6 +484,11 @@ export class Transaction implements TransactionScope {
    * cluster settles them. Call `commit` again for the outcome. After its subclass `HeuristicOutcome`, check the data instead.
    */
   async commit(): Promise<Decision> {
+    if (this.#request || (this.#joinedBlocks > 0 && currentTransaction() === this)) {
+      const text = "commit was called in work that has joined a transaction: only its first caller commits";
+      this.calls.fail({ text });
+      throw new Error(text);
+    }
     if (this.#hooks.isEmpty) return this.#checkAndCommit();
     // The branch of a failed hook refuses.
     await this.runHooksBeforeCommit().catch(() => undefined);
@@ -300,14 +502,25 @@ export class Transaction implements TransactionScope {
     if (!this.#isEnding && !this.#hooks.isEmpty) await runInScope(this, () => this.#hooks.beforeCommit());
   }
 
-  async #checkAndCommit(): Promise<Decision> {
-    if (this.#registrations.isRunning) {
-      this.#registrations.markOverdue();
-      await this.#registrations.waitForAll();
-    }
+  async #waitForRegistrations(): Promise<void> {
+    this.#registrations.markOverdue();
+    await this.#registrations.waitForAll();
+  }
+
+  #findUnawaited(): string | undefined {
     const unawaited = [...this.#enlists].filter(([call]) => !call.isAwaited).map(([, resource]) => resource);
     const [missing] = [...this.#beginning.values(), ...unawaited];
-    const fault = missing === undefined ? this.#registrations.fault : `${missing}: enlist was not awaited before the commit`;
+    if (missing !== undefined) return `${missing}: enlist was not awaited before the commit`;
+    return this.#joinedBlocks > 0 ? "an atomic within the transaction was not awaited before the commit" : this.#registrations.fault;
+  }
+
+  async #checkAndCommit(): Promise<Decision> {
+    if (this.#registrations.isRunning) await this.#waitForRegistrations();
+    let fault = this.calls.close()?.text ?? this.#findUnawaited();
+    if (fault === undefined && this.calls.receipts.length > 0 && !this.#hasSentCommit) {
+      this.#isEnding = true;
+      fault = await this.calls.commitReceipts(this.client.caller);
+    }
     if (fault !== undefined) {
       const decision = await this.rollback(fault);
       warnIfUnread(this.id, decision);
@@ -328,18 +541,20 @@ export class Transaction implements TransactionScope {
   async #prepareAndSend(): Promise<TransactionStatus> {
     const request = {
       xid: xidBytes(this.id),
-      branches: await Promise.all(this.#branches.map((branch) => this.#prepare(branch))),
+      branches: [...(await Promise.all(this.#branches.map((branch) => this.#prepare(branch)))), ...this.calls.prepared],
       voteTimeoutMs: this.options.voteTimeoutMs,
       delegate: this.#lastResource,
       session: this.options.session,
     };
+    this.#hasSentCommit = true;
     const resources = this.#branches.map(({ resource }) => resource);
     return this.client.caller.start(this.work, resources, "Transactions/Commit", request, this.#voteTimeoutMs, hasOutcome);
   }
 
   async #commit(): Promise<Decision> {
+    let reply: TransactionStatus;
     try {
-      const reply = await this.#kept.during(() => this.#prepareAndSend());
+      reply = await this.#kept.during(() => this.#prepareAndSend());
       this.#hold?.end();
       this.#saveCredentials(reply);
       recordSettlements(this.#branches, readStatus(reply));
@@ -352,7 +567,7 @@ export class Transaction implements TransactionScope {
       this.decision = readDecision(reply);
     } catch (error) {
       // The transaction is not aborted yet. That has to be recorded before a branch rolls back.
-      if (error instanceof Refused && this.#branches.some((branch) => branch.local)) {
+      if (error instanceof Refused && this.ends.some((branch) => branch.local)) {
         await this.rollback(`its commit was refused: ${error.message}`).catch((failure: unknown) => {
           if (failure instanceof HeuristicOutcome) throw failure;
         });
@@ -364,6 +579,7 @@ export class Transaction implements TransactionScope {
     await this.#settle(decision.outcome);
     // Those that did not prepare in time have nothing to settle.
     this.#releaseAll();
+    if (!this.calls.isEmpty) await this.calls.waitForSettlements(this.client.caller, readStatus(reply));
     await this.#confirm(decision);
     warnIfUnread(this.id, decision);
     return decision;
@@ -372,7 +588,7 @@ export class Transaction implements TransactionScope {
   /** `decision` must not report an outcome that a branch has not followed. */
   async #confirm(decision: Decision): Promise<Decision> {
     this.decision = undefined;
-    await checkEnds(this.client, this.id, decision.outcome, this.#branches);
+    await checkEnds(this.client, this.id, decision.outcome, this.ends);
     this.#outcome = decision.outcome;
     return (this.decision = decision);
   }
@@ -382,24 +598,38 @@ export class Transaction implements TransactionScope {
     const [isFirstEnd, isFirstRollback] = [!this.#isEnding, this.#rollbackReason === undefined];
     this.#isEnding = true;
     this.#rollbackReason = reason;
+    this.calls.close();
     this.work.hasBegun = true;
     try {
       const decision = await this.#kept.during(async () => {
         await this.#abandonUnprepared(isFirstEnd);
         if (isFirstRollback) this.client.caller.throwIfUnreachable(this.work.own);
-        return this.client.rollback(this.id, reason, this.work.own);
+        return this.#abortAtCluster(reason);
       });
       this.decision = decision;
       // It may have committed with other branches than these. Then the cluster settles them.
       if (decision.outcome === "ABORTED") await this.#settle("ABORTED");
       return await this.#confirm(decision);
     } catch (error) {
-      throw findDamage(this.id, this.#branches) ?? error;
+      throw findDamage(this.id, this.ends) ?? error;
     } finally {
       this.#hold?.end();
       this.#releaseAll();
       await this.#hooks.afterEnd(this.id, isFirstEnd ? "ABORTED" : this.#outcome);
     }
+  }
+
+  async #abortAtCluster(reason: string): Promise<Decision> {
+    const { calls, client } = this;
+    const failure = calls.failure?.text === reason ? calls.failure : undefined;
+    const isConflict = failure !== undefined && this.isConflict(failure);
+    const listed = this.#hasSentCommit ? undefined : await calls.abort(client.caller, this.id, reason, isConflict);
+    const decision = listed ?? (await client.rollback(this.id, reason, this.work.own));
+    if (!failure || decision.committed) return decision;
+    if (isOwnRollback(decision, diagnostic(reason))) return { ...decision, reason, retryable: isConflict };
+    // A service that had made calls of its own aborts with a refused vote.
+    const retryable = decision.retryable || (isConflict && decision.code === "REFUSED");
+    return { ...decision, reason: `${decision.reason} (${reason})`, retryable };
   }
 
   async #abandonUnprepared(isFirstEnd: boolean): Promise<void> {
@@ -421,12 +651,20 @@ export class Transaction implements TransactionScope {
    * @internal
    */
   async fail(error: unknown): Promise<unknown> {
+    const failure = this.calls.close();
+    const failedCall = failure?.isOfCall && this.#rollbackReason === undefined ? failure.text : undefined;
     // If the rollback gets lost, the transaction's timeout has the same effect.
-    if (!this.decision) await this.rollback(this.#rollbackReason ?? diagnostic(error)).catch(() => undefined);
-    const damage = findDamage(this.id, this.#branches, error);
+    if (!this.decision) await this.rollback(this.#rollbackReason ?? failedCall ?? diagnostic(error)).catch(() => undefined);
+    const damage = findDamage(this.id, this.ends, error);
     if (damage) return damage;
     const { decision } = this;
+    if (failedCall && !decision && !this.#hasSentCommit) {
+      // Nobody has asked for a commit, so the abort is certain. The locks may still be held, so it is not repeated.
+      const reason = `${failedCall} (the cluster has not confirmed the abort)`;
+      return new Aborted(this.id, { committed: false, outcome: "ABORTED", code: "ROLLBACK", reason, retryable: false }, { cause: error });
+    }
     if (!decision || this.#outcome !== "ABORTED" || this.#rollbackReason === undefined) return error;
+    if (failedCall) return new Aborted(this.id, decision, { cause: error });
     const [sourceCode, isTransient] = [findConflict(error), this.#isTransient(error)];
     if (!isTransient && !(this.#kept.isUsed && isInterruption(error))) return error;
     const isOwn = isOwnRollback(decision, diagnostic(this.#rollbackReason));
@@ -513,7 +751,9 @@ export class Transaction implements TransactionScope {
   }
 
   #saveCredentials({ credentials }: TransactionStatus): void {
-    for (const { number, credential } of credentials) this.#branch(number).credential = credential;
+    for (const branch of this.#branches) {
+      branch.credential = credentials.find(({ number }) => number === branch.number)?.credential ?? branch.credential;
+    }
   }
 
   #branch(number: number): Branch {
@@ -523,6 +763,7 @@ export class Transaction implements TransactionScope {
   }
 
   #nextNumber(): number {
+    if (this.#request) return this.#request.context.callContext().branch;
     if (this.#lastNumber >= MAX_STEP) throw new RangeError(`a transaction has at most ${MAX_STEP} branches and calls`);
     this.#lastNumber += 1;
     return this.#lastNumber;

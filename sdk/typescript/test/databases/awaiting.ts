@@ -109,8 +109,7 @@ describe("enlist without await", LIMIT, () => {
           await enlist(context);
           reply(response);
         });
-        const status = await call(caller.transaction()).then((response) => response.status, () => "closed");
-        assert.equal(status, name === "head" ? "closed" : 500);
+        assert.equal((await call(caller.transaction())).status, 409);
       }
       assert.match(String(warnings.mock.calls.at(-1)?.arguments[0]), /unknown: enlist was not awaited/);
     });

@@ -285,7 +285,9 @@ describe("ORMs", LIMIT, () => {
     context.after(() => [Reflect.deleteProperty(Sequelize, "_cls"), destroyNamespace("orms")]);
     const entries = orm.model("entry");
     const writes = [() => entries.create({ name }), () => entries.findOrCreate({ where: { name } })];
-    const atomic = (work: (transaction: unknown) => Promise<unknown>) => client.atomic(async (order) => work(await resource.enlist(order)));
+    const atomic = (work: (transaction: unknown) => Promise<unknown>) => {
+      return client.atomic(async (order) => work(await resource.enlist(order)), { independent: true });
+    };
     const asInManual = (work: () => Promise<unknown>) => atomic((transaction) => namespace.runPromise(() => {
       namespace.set("transaction", transaction);
       return work();

@@ -24,7 +24,7 @@ test("the code of README.md and orms.md runs, and prints what its comments show"
   const output = execFileSync(process.execPath, [program], { cwd, env, encoding: "utf8", ...LIMIT });
   assert.deepEqual(output.trim().split("\n"), page.match(/(?<=\/\/ prints: ).*/g));
   const inBoth = (sql: string) => Promise.all([bank, shop].map((url) => column(url, sql)));
-  assert.deepEqual(await inBoth("SELECT balance FROM account ORDER BY id"), [["128", "0", "0"], ["120"]]);
+  assert.deepEqual(await inBoth("SELECT balance FROM account ORDER BY id"), [["124", "0", "0"], ["124"]]);
   assert.deepEqual(await inBoth("SELECT topic FROM verdict_outbox ORDER BY seq"), [[], ["paid"]]);
   assert.deepEqual(await column(bank, "SELECT room FROM rooms WHERE held_by IS NOT NULL"), ["101"]);
 

@@ -52,6 +52,7 @@ describe("the right database", LIMIT, () => {
   test("an unknown resource is refused before any work", async () => {
     const resource = new PostgresResource(client, "unknown", postgresPool(bankUrl));
     await assert.rejects(resource.enlist(client.transaction()), { code: "UNKNOWN_RESOURCE" });
+    await assert.rejects(MysqlResource.open(client, "unknown", mysqlPool(shopUrl)), { code: "UNKNOWN_RESOURCE" });
   });
 
   test("each connection is read once, and the cluster is asked once", async (context) => {
@@ -60,19 +61,17 @@ describe("the right database", LIMIT, () => {
     assert.deepEqual(counts, { calls: 1, queries: 2 });
   });
 
-  for (const [name, reply] of [["cannot tell", { unchecked: "it is down" }], ["is older", grpc.status.UNIMPLEMENTED]] as const) {
-    test(`a cluster that ${name} causes one warning, and is asked again after 10 s`, async (context) => {
-      const warnings = context.mock.method(process, "emitWarning", () => undefined);
-      const { counts, use } = await startFake(context, reply);
-      await use();
-      await use();
-      assert.equal(counts.calls, 1);
-      const now = performance.now.bind(performance);
-      context.mock.method(performance, "now", () => now() + 10_000);
-      await use();
-      assert.deepEqual([counts.calls, warnings.mock.callCount()], [2, 1]);
-    });
-  }
+  test("a cluster that cannot tell causes one warning, and is asked again after 10 s", async (context) => {
+    const warnings = context.mock.method(process, "emitWarning", () => undefined);
+    const { counts, use } = await startFake(context, { unchecked: "it is down" });
+    await use();
+    await use();
+    assert.equal(counts.calls, 1);
+    const now = performance.now.bind(performance);
+    context.mock.method(performance, "now", () => now() + 10_000);
+    await use();
+    assert.deepEqual([counts.calls, warnings.mock.callCount()], [2, 1]);
+  });
 
   test("no branch begins without an answer", async (context) => {
     await assert.rejects((await startFake(context, grpc.status.UNAVAILABLE)).use(), Unknown);

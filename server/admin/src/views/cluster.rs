@@ -8,7 +8,9 @@ use std::{
 use futures_util::future::try_join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
-use verdict_client::{Clock as _, ClusterStatus, NodeVersion, SystemClock};
+use verdict_client::{Clock as _, ClusterStatus, SystemClock};
+use verdict_proto::v1::NodeVersion;
+use verdict_protocol::ClusterVersion;
 
 use crate::connect::{ClientError, Target};
 
@@ -91,7 +93,7 @@ impl NodeView {
         if self.state == UNREACHABLE {
             return UNREACHABLE.to_owned();
         }
-        let program = self.program.as_deref().unwrap_or("an earlier release");
+        let program = self.program.as_deref().unwrap_or("?");
         self.highest_version.map_or_else(|| "?".to_owned(), |highest| format!("{program}, up to version {highest}"))
     }
 }
@@ -104,11 +106,25 @@ impl StatusView {
         (!nodes.is_empty()).then(|| format!("{INSECURE} ({nodes})"))
     }
 
+    /// Whether nodes with this program would not serve the cluster's version.
+    pub(crate) fn is_unconverted(&self) -> bool {
+        self.cluster_version.is_some_and(|version| version < ClusterVersion::LOWEST_SERVED.number())
+    }
+
+    pub(crate) fn advise_on_conversion(&self) -> &'static str {
+        let lowest = self.nodes.iter().filter_map(|node| node.highest_version).min();
+        if lowest >= Some(ClusterVersion::LOWEST_SERVED.number()) {
+            "run `verdict cluster upgrade` before you replace the program of a node"
+        } else {
+            "this release cannot replace its nodes one by one: see docs/upgrading.md"
+        }
+    }
+
     /// The cluster version, and whether it can be raised, for people.
     pub fn describe_version(&self) -> String {
         match (self.cluster_version, self.nodes.iter().map(|node| node.highest_version).min().flatten()) {
             (None, _) => "unknown".to_owned(),
-            (Some(1), _) => "1; an upgrade needs a restart of all nodes: see docs/upgrading.md".to_owned(),
+            (Some(version), _) if self.is_unconverted() => format!("{version}; {}", self.advise_on_conversion()),
             (Some(version), Some(common)) if common > version => {
                 format!("{version}; all nodes support {common}, and `verdict cluster upgrade` raises it")
             }
@@ -157,18 +173,35 @@ pub(super) async fn ask_node(target: &Target, address: &str) -> Result<Option<Re
     let node = target.connect_to(address)?;
     // At the same time, because a client turns to the leader after its first reply.
     let (status, version) = tokio::join!(node.cluster_status(), node.node_version());
-    Ok(status.ok().map(|status| (status, version.ok())))
+    Ok(status.ok().map(|status| {
+        // A repeated attempt may have gone to the leader all the same.
+        let version = version.ok().filter(|version| version.node == status.node);
+        (status, version)
+    }))
 }
 
 /// The cluster as the best informed node sees it: the leader if it serves, otherwise a node that serves, otherwise the
 /// node with the newest term and the longest log.
 fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
-    let cluster_version = replies.values().filter_map(|(_, version)| version.as_ref()?.cluster_version).max();
+    let cluster_version = replies
+        .values()
+        .filter_map(|(_, version)| Some(version.as_ref()?.cluster_version))
+        .max()
+        .filter(|version| *version > 0);
     // A node with such a program may not notice that it takes no part.
     for (status, version) in replies.values_mut() {
         if version.as_ref().is_some_and(|version| Some(version.highest_version) < cluster_version) {
             status.not_serving =
                 Some("its program is too old for the cluster version: start the new program".to_owned());
+        }
+    }
+    // A follower with an older program does not notice that its leader waits for the conversion of the data.
+    let is_unconverted = cluster_version.is_some_and(|version| version < ClusterVersion::LOWEST_SERVED.number());
+    let leaders = replies.values().map(|(status, _)| status).filter(|status| status.leader == Some(status.node));
+    let leader_problem = leaders.max_by_key(|status| status.term).and_then(|leader| leader.not_serving.clone());
+    if let Some(problem) = leader_problem.filter(|_| is_unconverted) {
+        for (status, _) in replies.values_mut() {
+            status.not_serving.get_or_insert_with(|| problem.clone());
         }
     }
     let rank = |status: &ClusterStatus| {
@@ -184,7 +217,7 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
     let nodes = status.nodes.into_iter().map(|member| {
         let (reply, version) = replies.remove(&member.node).unzip();
         let version = version.flatten();
-        let digest = version.as_ref().and_then(|version| version.digest.as_ref());
+        let digest = version.as_ref().and_then(|version| version.digests.last());
         let missing = reply.as_ref().map_or(0, |reply| status.applied_index.saturating_sub(reply.applied_index));
         let problem = reply.as_ref().and_then(|reply| reply.not_serving.clone());
         NodeView {
@@ -204,15 +237,19 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
             problem,
             applied_index: reply.map(|reply| reply.applied_index),
             matched_index: is_from_leader.then_some(member.matched_index),
-            program: version.as_ref().and_then(|version| version.program.clone()),
+            program: version.as_ref().map(|version| version.program.clone()),
             highest_version: version.as_ref().map(|version| version.highest_version),
             insecure: version.as_ref().is_some_and(|version| version.insecure),
-            certificate_ends_ms: version.as_ref().and_then(|version| version.certificate_ends_ms),
-            clock_difference_ms: version.as_ref().and_then(|version| version.wall_ms).map(|ms| ms.abs_diff(now_ms)),
-            panic: version.as_ref().and_then(|version| version.panic.clone()),
+            certificate_ends_ms: version.as_ref().map(|version| version.certificate_ends_ms).filter(|ms| *ms > 0),
+            clock_difference_ms: version.as_ref().map(|version| version.wall_ms.abs_diff(now_ms)),
+            panic: version.as_ref().map(|version| version.panic.clone()).filter(|panic| !panic.is_empty()),
             damaged_sections: version.as_ref().map_or(0, |version| version.damaged_sections),
-            time_left: version.as_ref().map(|version| version.time_left.clone()).unwrap_or_default(),
-            ledger_digest: digest.map(|(index, sha256)| format!("{index}:{}", hex::encode(sha256))),
+            time_left: version
+                .iter()
+                .flat_map(|version| &version.time_left)
+                .map(|left| (left.name.clone(), Duration::from_secs(left.seconds)))
+                .collect(),
+            ledger_digest: digest.map(|digest| format!("{}:{}", digest.index, hex::encode(&digest.sha256))),
             ledger_differs_from: version.map(|version| version.differs_from).unwrap_or_default(),
         }
     });

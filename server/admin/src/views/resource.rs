@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use verdict_client::{Outcome, PreparedBranch, ResourceStatus, State, wire::millis};
+use verdict_client::{ErrorKind, Outcome, PreparedBranch, ResourceStatus, State, wire::millis};
 use verdict_support::format::format_duration;
 
 use super::transaction::state_name;
@@ -13,6 +13,10 @@ pub struct ResourceView {
     pub resource: String,
     pub reached: bool,
     pub error: Option<String>,
+    #[serde(skip)]
+    pub error_kind: ErrorKind,
+    #[serde(skip)]
+    pub unconfirmed_identity: String,
     pub prepared_count: u64,
     pub prepared: Vec<PreparedView>,
     /// Branches that have not voted, or not acknowledged the outcome.
@@ -50,6 +54,8 @@ pub fn resource_view(status: ResourceStatus) -> ResourceView {
         resource: status.resource.to_string(),
         reached: status.reached,
         error: Some(status.error).filter(|error| !error.is_empty()),
+        error_kind: status.error_kind,
+        unconfirmed_identity: status.unconfirmed_identity,
         prepared_count: status.prepared_count,
         prepared: status.prepared.iter().map(prepared_view).collect(),
         unsettled: status.unsettled,

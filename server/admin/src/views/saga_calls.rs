@@ -2,9 +2,8 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use verdict_client::{Outcome, Reason, SagaStatus, StepAttempts, StepDetails};
-use verdict_engine::internal::PARKED;
-use verdict_protocol::internal::{NEVER_SENT, Skip};
+use verdict_client::{ErrorKind, Outcome, Reason, SagaStatus, StepAttempts, StepDetails};
+use verdict_protocol::{NEVER_SENT, Skip};
 
 /// The call that does a step, undoes it or confirms it. For a signal or timer: the wait.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -46,11 +45,7 @@ pub fn calls(saga: &SagaStatus) -> Vec<CallView> {
 
 /// Why a web step of an aborted saga got no undo.
 fn skip(step: &StepDetails) -> Option<&'static str> {
-    named_skip(step.settle.as_ref().filter(|undo| undo.attempts == 0)?.last_error.as_ref()?)
-}
-
-pub(super) fn named_skip(text: &str) -> Option<&'static str> {
-    Skip::ALL.map(Skip::name).into_iter().find(|name| *name == text)
+    Skip::from_error_kind(step.settle.as_ref()?.error_kind).map(Skip::name)
 }
 
 /// A signal that is rejected has no vote: only the reason of the abort names it.
@@ -84,7 +79,7 @@ fn call(step: &StepDetails, action: &'static str, attempts: Option<&StepAttempts
         None => "not started",
         Some(StepAttempts { ended_at: Some(_), .. }) => "done",
         Some(StepAttempts { attempts: 0, .. }) => "waiting",
-        Some(StepAttempts { last_error: Some(error), .. }) if error.starts_with(PARKED) => "parked",
+        Some(StepAttempts { error_kind: ErrorKind::Parked, .. }) => "parked",
         Some(StepAttempts { last_error: Some(_), .. }) => "failing",
         Some(_) => "running",
     };

@@ -25,7 +25,7 @@ pub fn stage_name(stage: Stage) -> &'static str {
 
 /// The state of any transaction. For an open saga, the stage from [`listed_saga`] is more exact.
 pub fn state_words(transaction: &TransactionView) -> &'static str {
-    let needs_operator = transaction.is_frozen()
+    let needs_operator = transaction.is_frozen
         || transaction.branches.iter().any(|branch| {
             branch.step == Some("parked") || branch.settlement.is_some_and(|how| how.starts_with("HEURISTIC"))
         });

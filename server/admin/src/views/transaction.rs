@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{
-    BranchStatus, CallError, Decision, Reason, Settlement, State, StepKind, TransactionPage, TransactionStatus,
-    Verdict, Vote, wire::millis,
+    BranchStatus, CallError, Decision, ErrorKind, Reason, Settlement, State, StepKind, TransactionPage,
+    TransactionStatus, Verdict, Vote, wire::millis,
 };
-use verdict_protocol::internal::{NEVER_SENT, Skip};
+use verdict_protocol::{NEVER_SENT, Skip};
 
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "TransactionList")]
@@ -39,16 +39,8 @@ pub struct TransactionView {
     /// The steps returned results, but these were too long to keep. Set only where one transaction is looked up.
     pub results_dropped: bool,
     pub operator_notes: Vec<NoteView>,
-    /// The deprecated name of `operator_notes`.
-    #[schemars(skip)]
-    pub words: Vec<NoteView>,
-}
-
-impl TransactionView {
-    /// Clients know no such state, so the cluster adds a note.
-    pub fn is_frozen(&self) -> bool {
-        self.operator_notes.iter().any(|note| note.who == "restore" && note.why.starts_with("FROZEN"))
-    }
+    #[serde(skip)]
+    pub is_frozen: bool,
 }
 
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -79,6 +71,8 @@ pub struct BranchView {
 #[schemars(rename = "Blocker")]
 pub struct BlockerView {
     pub last_error: String,
+    #[serde(skip)]
+    pub kind: ErrorKind,
     pub failed_attempts: u32,
     pub next_attempt_ms: u64,
 }
@@ -147,12 +141,13 @@ pub fn view(status: TransactionStatus) -> TransactionView {
                 settlement: branch.settlement.map(Settlement::name),
                 blocker: Some(branch.last_error).filter(|error| !error.is_empty()).map(|last_error| BlockerView {
                     last_error,
+                    kind: branch.error_kind,
                     failed_attempts: branch.failed_attempts,
                     next_attempt_ms: millis(branch.next_attempt),
                 }),
             })
             .collect(),
-        words: operator_notes.clone(),
+        is_frozen: status.is_frozen,
         operator_notes,
     }
 }
@@ -169,15 +164,15 @@ pub fn reason_view(reason: Reason) -> ReasonView {
 /// The state of a saga's step.
 fn step_state(branch: &BranchStatus, outcome: Option<&str>) -> &'static str {
     let is_aborted = outcome == Some("ABORTED");
-    if let Some(skip) = super::saga_calls::named_skip(&branch.last_error) {
-        return skip;
+    if let Some(skip) = Skip::from_error_kind(branch.error_kind) {
+        return skip.name();
     }
     match (branch.settlement, branch.vote) {
         (_, Some(Vote::Refused)) if branch.reason.as_ref().is_some_and(|it| it.source_code == NEVER_SENT) => {
             Skip::NeverSent.name()
         }
         (_, Some(Vote::Refused)) => "refused",
-        (None, _) if branch.last_error.starts_with(verdict_engine::internal::PARKED) => "parked",
+        (None, _) if branch.error_kind == ErrorKind::Parked => "parked",
         (Some(Settlement::Done), Some(_)) if is_aborted => "undone",
         // Undone, or it never ran: the votes of the last moments before an abort are not recorded.
         (Some(Settlement::Done), None) if is_aborted => "no effect",

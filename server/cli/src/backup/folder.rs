@@ -25,10 +25,8 @@ use bytes::Bytes;
 use tempfile::NamedTempFile;
 use verdict_proto::v1::LogBatch;
 use verdict_protocol::{
-    Backup,
-    internal::{
-        CACHED_BLOCKS, Source, VersionedEntry, apply_versioned, finish_reads, is_table, open_split_backup, table_names,
-    },
+    Backup, CACHED_BLOCKS, Source, VersionedEntry, apply_versioned, finish_reads, is_table, open_split_backup,
+    table_names,
 };
 
 use super::{frames, report, source};

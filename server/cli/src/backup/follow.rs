@@ -21,7 +21,7 @@ use tokio::{
 use verdict_admin::connect::{ClientError, Target};
 use verdict_client::{CallError, RefusalCode, Verdict, with_causes};
 use verdict_proto::v1::{LogBatch, ReadLogRequest, ReadSnapshotRequest};
-use verdict_protocol::internal::{is_whole_table, open_without_tables};
+use verdict_protocol::{is_whole_table, open_without_tables};
 use verdict_support::{listener, shutdown::StopSignals};
 use verdict_telemetry::metrics::catalog::{BACKUP_LAG, Metric};
 

@@ -23,11 +23,8 @@ use tempfile::NamedTempFile;
 use thiserror::Error;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use verdict_admin::connect::ClientError;
-use verdict_engine::internal::read_survivor;
-use verdict_protocol::{
-    Backup, LogTime,
-    internal::{Command, Source, VersionedEntry, open_backup, write_backup},
-};
+use verdict_engine::backup::read_survivor;
+use verdict_protocol::{Backup, Command, LogTime, Source, VersionedEntry, open_backup, write_backup};
 use verdict_raft_log::{
     NodeId,
     files::{Disk, RealDisk},
@@ -274,6 +271,7 @@ fn describe(command: &Command) -> Option<String> {
         | Command::Forget { .. }
         | Command::RecordClockOffset { .. }
         | Command::Audit { .. }
+        | Command::CheckOrigins { .. }
         | Command::RecordIdentity { .. }
         | Command::RecordServer(_)
         | Command::AdvanceRestore { .. }

@@ -28,7 +28,7 @@ use verdict_participant::{
     StreamStatus, Voted,
 };
 use verdict_proto::v1::participant_server::ParticipantServer;
-use verdict_protocol::internal::ResourceKind;
+use verdict_protocol::ResourceKind;
 use verdict_support::listener;
 
 use super::keys::UsedKey;

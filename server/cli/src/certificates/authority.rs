@@ -1,7 +1,6 @@
 //! [`Authority`]: makes certificates.
 
 use std::{
-    fs,
     path::Path,
     time::{Duration, SystemTime},
 };
@@ -44,9 +43,7 @@ impl Authority {
     pub(super) fn load(folder: &Path) -> Result<Self, CertificateError> {
         let read = |name: &str| {
             let path = folder.join(name);
-            fs::read_to_string(&path)
-                .map(|text| text.replace('\u{feff}', ""))
-                .map_err(|source| file_error(&path, source))
+            verdict_types::read_pem(&path).map_err(|source| file_error(&path, source))
         };
         let (certificate, key) = (read("ca.pem")?, KeyPair::from_pem(&read("ca.key")?)?);
         // The admin's certificate names the cluster, also after it has expired.

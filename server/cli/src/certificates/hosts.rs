@@ -1,6 +1,6 @@
 //! The host names and IP addresses in a certificate, which browsers and Prometheus check. Verdict checks only its own names.
 
-use std::{fs, net::IpAddr, path::Path};
+use std::{net::IpAddr, path::Path};
 
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use x509_cert::{
@@ -23,7 +23,7 @@ pub(super) fn in_address(address: &str) -> String {
 
 /// None if the file is missing, or has no certificate with such names.
 pub(super) fn in_certificate(path: &Path) -> Option<Vec<String>> {
-    let text = fs::read_to_string(path).ok()?.replace('\u{feff}', "");
+    let text = verdict_types::read_pem(path).ok()?;
     let certificate = Certificate::from_der(&CertificateDer::from_pem_slice(text.as_bytes()).ok()?).ok()?;
     let (_, SubjectAltName(names)) = certificate.tbs_certificate.get().ok()??;
     let hosts = names.iter().filter_map(|name| match name {

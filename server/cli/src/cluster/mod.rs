@@ -4,6 +4,7 @@ mod limits;
 mod members;
 
 use std::process::ExitCode;
+use verdict_protocol::ClusterVersion;
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -11,7 +12,7 @@ use verdict_admin::{
     connect::ClientError,
     views::cluster::{StatusView, status},
 };
-use verdict_client::ClusterUpgrade;
+use verdict_client::{CallError, ClusterUpgrade, RefusalCode};
 use verdict_support::{
     escape::one_line,
     format::format_number,
@@ -65,9 +66,6 @@ struct UpgradeView {
     cluster_version: u32,
 }
 
-const RAISE_KEYS: &str = "\nIdempotency keys are on disk now, and their limit is unchanged. To let the disks limit them: \
-    `verdict cluster limits set keys=1000000000`";
-
 impl Cluster {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         match self {
@@ -87,12 +85,18 @@ impl Cluster {
             Self::Upgrade { without, note, client } => {
                 let ClusterUpgrade { previous_version, cluster_version, .. } =
                     client.connect()?.upgrade_cluster(&without, note.into()).await?;
+                // An older leader knows of no higher version, and reports success.
+                if previous_version == cluster_version && cluster_version < ClusterVersion::HIGHEST.number() {
+                    let text = format!(
+                        "the cluster stays at version {cluster_version}, because its leader runs an older program: see docs/upgrading.md"
+                    );
+                    return Err(CallError::Refused { code: RefusalCode::Invalid, text }.into());
+                }
                 print(client.output, &UpgradeView { previous_version, cluster_version }, |_| {
                     if previous_version == cluster_version {
                         format!("the cluster is at version {cluster_version} already")
                     } else {
-                        let keys = if previous_version < 6 && cluster_version >= 6 { RAISE_KEYS } else { "" };
-                        format!("raised the cluster version from {previous_version} to {cluster_version}{keys}")
+                        format!("raised the cluster version from {previous_version} to {cluster_version}")
                     }
                 })?;
             }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tonic::{Code, Status};
 use verdict_client::{BranchId, Conclusion, Reason, wire::ToWire as _, wire::code_name, with_causes};
-use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Stamp, Voted};
+use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Stamp, Voted};
 
 /// A call and its reply, as text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -124,11 +124,7 @@ fn sent_status(error: &NotAnswered) -> Option<&Status> {
 fn is_unimplemented(error: &NotAnswered) -> bool {
     match sent_status(error) {
         Some(status) => status.code() == Code::Unimplemented,
-        // `JsonParticipant` has the HTTP status only in its text.
-        None => {
-            let text = error.to_string();
-            text.ends_with("with status 404") || text.ends_with("with status 501")
-        }
+        None => matches!(ErrorReply::http_status(error), Some(404 | 501)),
     }
 }
 

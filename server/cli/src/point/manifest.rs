@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, fs,
+    fmt,
     path::{Path, PathBuf},
 };
 
@@ -104,8 +104,8 @@ impl Manifest {
     pub(super) fn read(folder: &Path) -> Result<Self> {
         let path = folder.join(MANIFEST);
         let unreadable = |why: &dyn fmt::Display| invalid(format!("cannot read {}: {why}", path.display()));
-        let text = fs::read_to_string(&path).map_err(|error| unreadable(&error))?;
-        match serde_json::from_str::<Self>(text.trim_start_matches('\u{feff}')) {
+        let text = verdict_types::read_text(&path).map_err(|error| unreadable(&error))?;
+        match serde_json::from_str::<Self>(&text) {
             Ok(manifest) if manifest.format == FORMAT => Ok(manifest),
             Ok(Self { format, .. }) => Err(unreadable(&format!("its format {format} needs a newer program"))),
             Err(error) => Err(unreadable(&error)),

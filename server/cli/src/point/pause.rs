@@ -143,7 +143,7 @@ impl Pauser {
     /// The leader's answers are about its own server. A standby may lag, so it would not do.
     async fn identify(&self, Database { name, agent, .. }: &Database) -> Result<(Location, String)> {
         let location = agent.locate().await.context("cannot connect")?.ok_or_else(|| failed("it has no name"))?;
-        match self.cluster.check_database(name, &location.database, &location.server, AgentPlace::Nodes).await? {
+        match self.cluster.check_database(name, &location.database, &location.server, "", AgentPlace::Nodes).await? {
             DatabaseCheck::Same => Ok((location, agent.probe().await.context("cannot read its identity")?.to_string())),
             DatabaseCheck::Mismatch(why) => Err(invalid(why)),
             DatabaseCheck::Unchecked(why) => Err(failed(why)),

@@ -7,7 +7,8 @@ use verdict_admin::{
     settings::change_table,
     views::resource::{PreparedView, ResourceView, resource_view},
 };
-use verdict_engine::{DatabaseProblem, settings::database_address};
+use verdict_client::ErrorKind;
+use verdict_engine::settings::database_address;
 
 use crate::{
     client::ClientArgs,
@@ -39,11 +40,13 @@ impl Confirm {
         let address = Value::String(database_address(&identity));
         let change = |table: &mut Table| {
             let is_repeated = table.insert(name.clone(), address.clone()).as_ref() == Some(&address);
-            match DatabaseProblem::parse(error) {
-                Some(DatabaseProblem::Unconfirmed(found)) if found == identity => Ok(()),
-                Some(_) => Err(ClientError::Settings(format!("{name}: cannot confirm {identity:?}: {error}"))),
-                None if is_repeated => Ok(()),
-                None => Err(ClientError::Settings(format!("{name} has no identity that waits for a confirmation"))),
+            match status.error_kind {
+                ErrorKind::UnconfirmedIdentity if status.unconfirmed_identity == identity => Ok(()),
+                _ if !error.is_empty() => {
+                    Err(ClientError::Settings(format!("{name}: cannot confirm {identity:?}: {error}")))
+                }
+                _ if is_repeated => Ok(()),
+                _ => Err(ClientError::Settings(format!("{name} has no identity that waits for a confirmation"))),
             }
         };
         print_change(&client, change_table(&verdict, "resources", note.into(), change).await?)?;

@@ -21,7 +21,7 @@ pub(crate) async fn list(client: &ClientArgs) -> Result<(), ClientError> {
     {
         let status =
             verdict_admin::views::transaction::view(cluster.get(verdict_client::Xid::parse(&branch.xid)?).await?);
-        if status.is_frozen() {
+        if status.is_frozen {
             "an admin; the transaction is FROZEN, see `verdict restore finish`".clone_into(&mut branch.waits_for);
         }
     }

@@ -9,7 +9,6 @@ use std::{
 use serde::{Serialize, Serializer};
 use verdict_admin::restore::describe_unread;
 use verdict_client::{LogTime, Xid, wire::millis};
-use verdict_engine::internal::NO_TRACE;
 use verdict_support::{
     escape::one_line,
     format::{format_count, format_duration},
@@ -35,11 +34,21 @@ pub(super) struct Findings {
     backup_end: Option<LogTime>,
 }
 
+/// Why a person has to look.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(transparent)]
+pub(super) struct Problem {
+    pub(super) text: String,
+    /// The list of branches is lost, and the branches show no outcome.
+    #[serde(skip)]
+    pub(super) has_no_trace: bool,
+}
+
 #[derive(Debug, Serialize)]
 pub(super) struct Undecided {
     key: String,
     pattern: String,
-    pub(super) problem: String,
+    pub(super) problem: Problem,
     /// Negative if it began before the backup's end.
     began_after_backup_ms: Option<i64>,
 }
@@ -49,8 +58,8 @@ pub(super) struct Group {
     /// It is made of the xids, so a decision never covers a transaction that has turned up since the list was printed.
     name: String,
     pattern: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    problem: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<Problem>,
     pub(super) count: u64,
     #[serde(serialize_with = "as_texts")]
     xids: Vec<Xid>,
@@ -61,7 +70,7 @@ impl Group {
         let mut hasher = DefaultHasher::new();
         (&pattern, &xids).hash(&mut hasher);
         let name = format!("{GROUP_PREFIX}{:010x}", hasher.finish() >> 24);
-        Self { name, pattern, problem: String::new(), count, xids }
+        Self { name, pattern, problem: None, count, xids }
     }
 }
 
@@ -70,7 +79,7 @@ impl Findings {
         Self { backup_end, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, xid: Xid, key: String, pattern: String, problem: String) {
+    pub(super) fn add(&mut self, xid: Xid, key: String, pattern: String, problem: Problem) {
         let began_after_backup_ms = self.began_after_backup_ms(xid);
         self.undecided.insert(xid, Undecided { key, pattern, problem, began_after_backup_ms });
     }
@@ -82,7 +91,7 @@ impl Findings {
         }
         let groups = alike.into_iter().map(|((_, pattern, problem), mut xids)| {
             xids.sort_by_key(Xid::begun_at);
-            Group { problem: problem.clone(), ..Group::new(pattern.clone(), xids.len() as u64, xids) }
+            Group { problem: Some(problem.clone()), ..Group::new(pattern.clone(), xids.len() as u64, xids) }
         });
         self.groups = groups.collect();
     }
@@ -109,7 +118,7 @@ impl Findings {
         let mut later = Vec::new();
         for group in self.groups.iter().chain(&self.patterns) {
             let xids = group.xids.iter().copied().filter(|xid| xid.begun_at() > lost_at);
-            if group.problem == NO_TRACE {
+            if group.problem.as_ref().is_some_and(|problem| problem.has_no_trace) {
                 later.extend(xids);
             } else if let Some(xid) = xids.max_by_key(Xid::begun_at) {
                 return Err(format!(
@@ -152,13 +161,14 @@ impl Findings {
         let mut text = format!("settled {}\n{end}\n", transactions(self.settled));
         for Group { name, pattern, problem, count, xids } in &self.groups {
             let pattern = if pattern.is_empty() { "no branch that was found" } else { pattern };
+            let problem = problem.as_ref().map_or("", |problem| &problem.text);
             text += &format!("{name}: {} with {pattern}\n  {problem}\n", transactions(*count));
             text += &self.describe_members(xids);
         }
         if !self.groups.is_empty() {
             text += "Name each group, or single xids, in --committed, --aborted or, for sagas, --continued.\n\n";
         }
-        if self.undecided.values().any(|it| it.problem == NO_TRACE && it.began_after_backup_ms > Some(0)) {
+        if self.undecided.values().any(|it| it.problem.has_no_trace && it.began_after_backup_ms > Some(0)) {
             text += "What began after the last node was lost cannot have committed. To roll all of that back, add \
                      --abort-begun-after with the time from the backup's end to the loss, plus a margin for the clients' \
                      clocks.\n\n";
@@ -201,7 +211,12 @@ mod tests {
         let xid = |seconds: u64| Xid::new(LogTime::from_millis(seconds * 1_000), 0, 1);
         let mut findings = Findings::new(Some(xid(100).begun_at()));
         for seconds in [99, 104, 130] {
-            findings.add(xid(seconds), String::new(), "1=bank:prepared".to_owned(), NO_TRACE.to_owned());
+            findings.add(
+                xid(seconds),
+                String::new(),
+                "1=bank:prepared".to_owned(),
+                Problem { text: "no trace".to_owned(), has_no_trace: true },
+            );
         }
         findings.patterns.push(Group::new("1=wallet:done".to_owned(), 1, vec![xid(106)]));
         findings.form_groups();

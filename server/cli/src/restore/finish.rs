@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use verdict_admin::{connect::ClientError, restore::RestoreView, views::transaction::view};
 use verdict_client::{CallError, OperatorNote, Outcome, RefusalCode, Verdict, Xid, wire::ToWire as _};
-use verdict_engine::{internal::BackupEnd, settings::parse_duration};
+use verdict_engine::settings::parse_duration;
 use verdict_proto::v1::{
     self, AdvanceRestoreRequest, CloseRestoreRequest, ReviewRequest, ScanRecordsRequest, ScanRecordsResponse,
     ThawRequest, restore_status::Stage,
@@ -15,7 +15,7 @@ use verdict_proto::v1::{
 use verdict_protocol::LogTime;
 use verdict_support::output::{Format, print};
 
-use super::findings::{Findings, GROUP_PREFIX, Group};
+use super::findings::{Findings, GROUP_PREFIX, Group, Problem};
 use crate::{backup::report, settings::NoteArgs, tx::lookup::find_xid};
 
 /// Participants find a new node within this time.
@@ -170,7 +170,7 @@ impl Finish {
                     }
                 }
                 // Any xid of the frozen window can be thawed, even a mistyped one.
-                Named::Xid(xid) if !listed.lists(*xid) && view(cluster.get(*xid).await?).is_frozen() => {
+                Named::Xid(xid) if !listed.lists(*xid) && view(cluster.get(*xid).await?).is_frozen => {
                     return Err(ClientError::Settings(format!(
                         "{xid} is not listed: correct it, or use `verdict tx thaw`"
                     )));
@@ -216,7 +216,7 @@ impl Finish {
         refused
             .undecided
             .pop_first()
-            .map_or(Ok(()), |(xid, it)| Err(refusal(RefusalCode::Invalid, xid, it.problem).into()))
+            .map_or(Ok(()), |(xid, it)| Err(refusal(RefusalCode::Invalid, xid, it.problem.text).into()))
     }
 
     async fn review(
@@ -228,11 +228,11 @@ impl Finish {
         let mut request = ReviewRequest { accept_loss: self.accept_loss, note: self.note(), ..request };
         loop {
             let page = cluster.review_frozen(request.clone()).await?;
-            for v1::ReviewedTransaction { xid, key, pattern, problem } in page.transactions {
+            for v1::ReviewedTransaction { xid, key, pattern, problem, has_no_trace } in page.transactions {
                 if problem.is_empty() {
                     findings.settled += 1;
                 } else {
-                    findings.add(Xid::from_slice(&xid)?, key, pattern, problem);
+                    findings.add(Xid::from_slice(&xid)?, key, pattern, Problem { text: problem, has_no_trace });
                 }
                 request.after_xid = xid;
             }
@@ -264,9 +264,7 @@ impl Finish {
     }
 }
 
-/// An audit that cannot be read must not hold up the restore.
 async fn read_backup_end(cluster: &Verdict) -> Result<Option<LogTime>, ClientError> {
-    let incarnation = cluster.restore_status().await?.incarnation;
-    let page = cluster.audit(1, Some(incarnation + 1)).await.ok();
-    Ok(page.and_then(|page| BackupEnd::find(page.records.iter(), incarnation)).map(|end| end.at))
+    let end_ms = cluster.restore_status().await?.backup_end_ms;
+    Ok((end_ms > 0).then(|| LogTime::from_millis(end_ms)))
 }

@@ -26,10 +26,10 @@ use verdict_client::{
     wire::{ToWire as _, millis},
     with_causes,
 };
-use verdict_engine::{backup::restore_node, internal::BackupEnd, settings::parse_duration};
+use verdict_engine::{backup::restore_node, settings::parse_duration};
 use verdict_node::{config::Config, former_nodes};
 use verdict_proto::v1::{AdvanceRestoreRequest, restore_status::Stage};
-use verdict_protocol::{Backup, Ledger, LogTime, OperatorNote, RestorePlan, Secret};
+use verdict_protocol::{Backup, BackupEnd, Ledger, LogTime, OperatorNote, RestorePlan, Secret};
 use verdict_raft_log::files::{Disk, RealDisk};
 use verdict_support::output::print;
 
@@ -146,7 +146,7 @@ impl Restore {
         plan.stopped_at = self.stopped_at.unwrap_or(plan.stopped_at);
         plan.skew_ms = self.skew.map_or(0, millis);
         let end = find_end(&backup.ledger, followed_until, plan.stopped_at);
-        end.add_to(&mut plan.note);
+        plan.backup_end = Some(end);
         let ledger = create(&config, backup, &plan, self.drill).map_err(cannot("restore into", &config.data))?;
         let view = CreatedView {
             incarnation: ledger.incarnation(),

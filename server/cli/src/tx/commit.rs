@@ -73,8 +73,7 @@ pub(crate) async fn unless_interrupted<T>(
         outcome = call => Some(outcome),
         _ = stop.received() => None,
     };
-    let may_commit = |result: &Result<T, CallError>| matches!(result, Err(CallError::Unknown { last, .. }) if !last.message().contains("nothing has begun"));
-    if outcome.as_ref().is_none_or(may_commit) {
+    if outcome.as_ref().is_none_or(|result| result.as_ref().is_err_and(CallError::may_have_committed)) {
         eprintln!("verdict: {hint}");
     }
     Ok(outcome.transpose()?)

@@ -108,7 +108,7 @@ impl RowView {
     }
 
     fn waits_for(&self) -> String {
-        if self.transaction.is_frozen() {
+        if self.transaction.is_frozen {
             return "an admin: it is FROZEN, see `verdict restore finish`".to_owned();
         }
         let mut causes: Vec<_> = self.transaction.branches.iter().filter_map(waiting_for).collect();

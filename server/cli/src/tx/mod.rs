@@ -287,7 +287,7 @@ pub(super) async fn cancel(cluster: &Verdict, xid: Xid, reason: String) -> Resul
     };
     match cluster.get(xid).await {
         Ok(TransactionStatus { decision: Some(decision), .. }) => Ok(decision.outcome),
-        Ok(status) if status.is_saga && status.state == State::Delegated && !view(status.clone()).is_frozen() => {
+        Ok(status) if status.is_saga && status.state == State::Delegated && !view(status.clone()).is_frozen => {
             Err(ClientError::PivotIsDeciding(xid))
         }
         _ => Err(error.into()),

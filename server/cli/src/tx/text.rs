@@ -6,7 +6,7 @@ use verdict_admin::{
     preview::PreviewView,
     views::transaction::{BlockerView, BranchView, TransactionView, reason_text, state_name},
 };
-use verdict_client::State;
+use verdict_client::{ErrorKind, State};
 use verdict_support::{
     escape::one_line,
     format::format_duration,
@@ -14,7 +14,7 @@ use verdict_support::{
 };
 
 fn state_text(view: &TransactionView) -> &'static str {
-    if view.is_frozen() { "FROZEN" } else { view.state }
+    if view.is_frozen { "FROZEN" } else { view.state }
 }
 
 pub(crate) fn show_text(view: &TransactionView) -> String {
@@ -107,9 +107,9 @@ fn steps_table(view: &TransactionView) -> Table {
 }
 
 fn blocker_text(branch: &BranchView) -> Option<String> {
-    let BlockerView { last_error, failed_attempts, next_attempt_ms } =
+    let BlockerView { last_error, kind, failed_attempts, next_attempt_ms } =
         branch.blocker.as_ref().filter(|_| branch.settlement != Some("DONE"))?;
-    if [verdict_engine::STILL_RUNNING, verdict_engine::internal::PARKED].iter().any(|it| last_error.starts_with(it)) {
+    if matches!(kind, ErrorKind::StillRunning | ErrorKind::Parked) {
         return Some(format!("{}: {last_error}", branch.resource));
     }
     let next = match next_attempt_ms {

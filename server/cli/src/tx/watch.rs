@@ -29,9 +29,6 @@ use crate::client::ClientArgs;
 pub(crate) struct Watch {
     /// Only the transaction with this id or idempotency key.
     xid: Option<String>,
-    /// Deprecated. Unlike the argument it only filters: it starts with new changes, and does not end.
-    #[arg(long = "xid", hide = true, conflicts_with = "xid")]
-    xid_filter: Option<String>,
     /// Start after this index of the log; 0 starts with the oldest change that is kept. Default: new changes only.
     #[arg(long, value_name = "INDEX")]
     after: Option<u64>,
@@ -49,15 +46,14 @@ impl Watch {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let resource = self.resource.map(ResourceName::try_from).transpose()?;
         let cluster = self.client.connect()?;
-        let name = self.xid.as_deref().or(self.xid_filter.as_deref());
-        let filter = match super::find_optional_xid(&cluster, name).await {
+        let name = self.xid.as_deref();
+        let xid = match super::find_optional_xid(&cluster, name).await {
             // Unlike the look-up, watching an xid needs no leader.
             Err(error @ ClientError::Call(_)) => Some(name.and_then(|name| Xid::parse(name).ok()).ok_or(error)?),
             found => found?,
         };
-        let xid = filter.filter(|_| self.xid.is_some());
         let after = self.after.or(xid.map(|_| 0));
-        let query = WatchQuery { after, xid: filter, resource, outcome: self.outcome.map(Into::into) };
+        let query = WatchQuery { after, xid, resource, outcome: self.outcome.map(Into::into) };
         let mut watch = cluster.watch(query);
         let mut outcome = None;
         loop {

@@ -25,7 +25,8 @@ impl Order {
     /// Parses both forms. In an order that was given as text, the whole text is the order's id.
     pub(super) fn parse(kind: Kind, payload: &[u8]) -> Result<Self, Reason> {
         let invalid = |problem: String| Reason::refused(problem, "INVALID_ORDER", false);
-        let payload = payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload);
+        let text = verdict_types::decode_text(payload).map_err(|error| invalid(error.to_string()))?;
+        let payload = text.as_bytes();
         if !is_text(payload) {
             return verdict_support::json::parse_object(payload)
                 .map_err(|error| invalid(format!("the payload is not an order: {error}")));

@@ -28,6 +28,7 @@ fn reserve(handler: &mut dyn Handler, database: &Connection, branch: BranchId, p
         Reservation::Refused(reason) => reason.source_code,
         Reservation::Unavailable(why) => why,
         Reservation::ReadOnly => "READ_ONLY".to_owned(),
+        Reservation::NoRecord => unreachable!("only a journal has it"),
     }
 }
 

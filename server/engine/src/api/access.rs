@@ -6,10 +6,7 @@
 use std::sync::Arc;
 
 use tonic::Request;
-use verdict_protocol::{
-    Caller, RestoreStage, Role, Settings,
-    internal::{Refusal, ResourceKind},
-};
+use verdict_protocol::{Caller, Refusal, ResourceKind, RestoreStage, Role, Settings};
 
 use super::{context::ApiContext, error::ApiError, expectations::Expectations};
 

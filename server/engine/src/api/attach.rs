@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 use tracing::{debug, info, warn};
 use verdict_proto::v1::{Down, Up, Welcome};
-use verdict_protocol::{ResourceName, Role, internal::Event};
+use verdict_protocol::{Event, ResourceName, Role};
 
 use super::{
     access::{self, Credentials},
@@ -152,7 +152,7 @@ impl ApiContext {
                     api.no_leader().into_status(other_leader)
                 }
             };
-            drop(timeout(END_TIMEOUT, down.send(Err(api.for_client(status)))).await);
+            drop(timeout(END_TIMEOUT, down.send(Err(status))).await);
         });
         Ok(ReceiverStream::new(frames))
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 use verdict_client::Caller;
 use verdict_proto::v1::{LogBatch, ReadLogRequest, ReadSnapshotRequest, SnapshotChunk, backup_log_server::BackupLog};
-use verdict_protocol::internal::{Refusal, is_table, write_split_backup};
-use verdict_raft_log::internal::read_entries;
+use verdict_protocol::{Refusal, is_table, write_split_backup};
+use verdict_raft_log::read_entries;
 
 use super::{
     Services, access::Credentials, backups::Chunks, call::Call, context::ApiContext, error::ApiError,

@@ -15,11 +15,8 @@ use verdict_proto::v1::{
     AdvanceRestoreRequest, BackupChunk, BackupRequest, GetRestoreRequest, ListFrozenRequest, ListFrozenResponse,
     ResourceError, RestoreStatus, ThawRequest, backups_server::Backups, restore_status::Stage,
 };
-use verdict_protocol::{
-    Backup, Ledger, RestoreError, RestoreStage,
-    internal::{Command, Refusal, write_backup},
-};
-use verdict_raft_log::{internal::copy_pace, spawn_blocking};
+use verdict_protocol::{Backup, Command, Ledger, Refusal, RestoreError, RestoreStage, write_backup};
+use verdict_raft_log::{copy_pace, spawn_blocking};
 
 use super::{Services, access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
 use crate::restore::Survey;
@@ -228,9 +225,11 @@ impl ApiContext {
                 Some(RestoreStage::Released) => Stage::Released,
                 Some(_) => Stage::Closed,
             };
+            let backup_end = ledger.restore_stage().and_then(|_| ledger.facts().backup_end(ledger.incarnation()));
             RestoreStatus {
                 stage: stage.into(),
                 incarnation: ledger.incarnation(),
+                backup_end_ms: backup_end.map_or(0, |end| end.at.as_millis()),
                 window_left_ms: ledger.frozen_before().since(now),
                 frozen: coordinator.frozen_count(now, ledger),
                 unread: Vec::new(),

@@ -11,10 +11,7 @@ use verdict_proto::v1::{
     BranchInstruction, InquireRequest, PrepareResponse, ReportSettledRequest, ReportSettledResponse, Up, VoteRequest,
     branches_server::Branches,
 };
-use verdict_protocol::{
-    BranchId, Instruction, OpenTransaction, Phase,
-    internal::{self, Refusal, Reply},
-};
+use verdict_protocol::{self as protocol, BranchId, Instruction, OpenTransaction, Phase, Refusal, Reply};
 
 use super::{
     access::Credentials, attach::CallStream, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall,
@@ -69,7 +66,7 @@ impl LeaderCall for VoteRequest {
         let voted = Voted::from_wire(PrepareResponse { vote, reason, result, no_confirm });
         let Voted { vote, reason, output } = voted.map_err(|error| ApiError::Invalid(error.to_string()))?;
         api.check_credential(branch, &credential)?;
-        api.instruct(branch, internal::Request::Vote { branch, vote, reason, output }).await
+        api.instruct(branch, protocol::Request::Vote { branch, vote, reason, output }).await
     }
 }
 
@@ -100,7 +97,7 @@ impl LeaderCall for ReportSettledRequest {
         if api.group.read(|ledger, _| ledger.outcome(xid)).is_none() {
             api.read_barrier().await?;
         }
-        let reply = api.request(internal::Request::ReportSettled { xid, branches }).await?;
+        let reply = api.request(protocol::Request::ReportSettled { xid, branches }).await?;
         if matches!(reply, Reply::Done { .. }) { Ok(ReportSettledResponse {}) } else { Err(ApiError::Interrupted) }
     }
 }
@@ -122,7 +119,7 @@ impl LeaderCall for InquireRequest {
         }
         // Afterwards, because a former leader may not know whose branch it is.
         api.check_branch(branch)?;
-        api.instruct(branch, internal::Request::Inquire { branch, held_ms: self.held_ms }).await
+        api.instruct(branch, protocol::Request::Inquire { branch, held_ms: self.held_ms }).await
     }
 }
 
@@ -140,7 +137,7 @@ impl ApiContext {
     }
 
     /// Returns what the branch has to do after the request.
-    async fn instruct(&self, branch: BranchId, request: internal::Request) -> Result<BranchInstruction, ApiError> {
+    async fn instruct(&self, branch: BranchId, request: protocol::Request) -> Result<BranchInstruction, ApiError> {
         let Reply::Instruction { order, .. } = self.request(request).await? else { return Err(ApiError::Interrupted) };
         // The leader sends a step its outcome. So one that waits in a long saga has no reason to ask often.
         let now = self.group.now();

@@ -6,9 +6,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use verdict_proto::v1;
 use verdict_protocol::{
-    self as protocol, BranchId, Caller, Key, OperatorNote, ResourceName, Role, SessionRef, Tenant, TenantName,
-    Timeouts, Xid,
-    internal::{self, Owner, Refusal},
+    self as protocol, BranchId, Caller, Key, OperatorNote, Owner, Refusal, ResourceName, Role, SessionRef, Tenant,
+    TenantName, Timeouts, Xid,
 };
 
 use super::{access, context::ApiContext, error::ApiError, redaction::Redact, wire};
@@ -153,7 +152,7 @@ impl<'a> Call<'a> {
         if !self.is_client() {
             return Sight::All;
         }
-        self.group.read(|ledger, _| match internal::owner(ledger, xid) {
+        self.group.read(|ledger, _| match protocol::owner(ledger, xid) {
             Owner::Tenant(tenant) if tenant != self.tenant.as_ref() => Sight::Nothing,
             Owner::Lost if self.tenant.is_some() => Sight::Outcome,
             Owner::Tenant(_) | Owner::Lost | Owner::Anybody => Sight::All,
@@ -286,7 +285,7 @@ impl<'a> Call<'a> {
     pub(super) async fn record_action(&self, action: String) {
         let who = self.caller.map_or_else(|| "somebody without a certificate".to_owned(), Caller::to_string);
         let note = OperatorNote { who, why: String::new() };
-        drop(timeout(AUDIT_TIMEOUT, self.request(internal::Request::Audit { note, action })).await);
+        drop(timeout(AUDIT_TIMEOUT, self.request(protocol::Request::Audit { note, action, fact: None })).await);
     }
 
     /// Records that an operator or admin did what clients do too.

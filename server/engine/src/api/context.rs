@@ -7,12 +7,12 @@ use std::{
 };
 
 use tokio::sync::Semaphore;
-use verdict_protocol::internal::{Reply, Request};
+use verdict_protocol::{Reply, Request};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes, readiness::Readiness};
 use crate::{
-    Compatibility, History, Options,
+    History, Options,
     cluster::{GrpcPeers, PeerClocks},
     group::{Busy, EventBuffer, Group},
     participants::{Agents, Streams, SweepResults, XaSweeps},
@@ -29,7 +29,6 @@ const SLOW_DISKS_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct ApiContext {
     pub(crate) options: Options,
-    pub(crate) compatibility: Compatibility,
     pub(crate) group: Arc<Group>,
     pub(crate) replica: Replica,
     pub(crate) peers: Arc<GrpcPeers>,
@@ -125,10 +124,7 @@ impl ApiContext {
         match leader {
             Some(leader) if !self.has_contact(leader) => Some(self.describe_lost_contact(leader)),
             _ if replay.is_some() => replay,
-            _ if self.group.needs_conversion() => Some(
-                "the data of cluster version 1 is not converted yet: a majority of the nodes must run this program"
-                    .to_owned(),
-            ),
+            _ if self.group.needs_conversion() => Some(self.group.describe_conversion()),
             _ if !self.group.is_initialized() => Some("the cluster is not formed yet".to_owned()),
             Some(_) => None,
             None if self.group.leaderless_for().is_some_and(|span| span <= CONTACT_TIMEOUT) => None,

@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use verdict_client::with_causes;
-use verdict_participant::xa::Location;
+use verdict_participant::{NotAnswered, xa::Location};
 use verdict_proto::v1::{CheckDatabaseRequest, CheckDatabaseResponse, databases_server::Databases};
-use verdict_protocol::{ResourceName, internal::ResourceKind};
+use verdict_protocol::{ResourceKind, ResourceName};
 
-use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
+use super::{call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
 
 /// The time for the database to answer the leader.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,12 +25,7 @@ impl Databases for Service {
         &self,
         request: Request<CheckDatabaseRequest>,
     ) -> Result<Response<CheckDatabaseResponse>, Status> {
-        let credentials = Credentials::of(&request);
-        self.0.respond(match self.0.admit_and_answer(request.into_inner(), &credentials).await {
-            // The leader runs an older program.
-            Err(ApiError::NeedsUpgrade(why)) => Ok(unchecked(why)),
-            answer => answer,
-        })
+        self.0.route(request).await
     }
 }
 
@@ -43,21 +38,20 @@ impl LeaderCall for CheckDatabaseRequest {
     async fn serve(self, api: &Call<'_>) -> Result<CheckDatabaseResponse, ApiError> {
         let resource =
             ResourceName::try_from(self.resource).map_err(|error| ApiError::Invalid(format!("resource: {error}")))?;
-        if self.database.len().max(self.server.len()) > MAX_TEXT {
-            return Err(ApiError::Invalid(format!("database and server have at most {MAX_TEXT} bytes each")));
+        if [&self.database, &self.server, &self.login].iter().any(|text| text.len() > MAX_TEXT) {
+            return Err(ApiError::Invalid(format!("database, server and login have at most {MAX_TEXT} bytes each")));
         }
-        let given = Location { database: self.database, server: self.server, ignores_case: false };
+        let given = Location { database: self.database, server: self.server, ignores_case: false, login: self.login };
         Ok(match ResourceKind::parse(&api.address_of(&resource)?) {
             ResourceKind::Database { .. } => match api.locate(&resource).await? {
-                Ok(own) if is_same(&own, &given) => {
-                    // The application is new, or the server has restarted. Its first commit follows at once.
-                    api.agents.read_durability(&resource).await;
-                    CheckDatabaseResponse::default()
-                }
-                Ok(own) => mismatch(format!(
-                    "the connection leads to another database than the resource: to {given}, and {resource} is {own}. \
-                     Correct the resource's name or a connection string"
-                )),
+                Ok(own) => match own.find_mismatch(&resource, &given) {
+                    Some(text) => mismatch(text),
+                    None => {
+                        // The application is new, or the server has restarted. Its first commit follows at once.
+                        api.agents.read_durability(&resource).await;
+                        CheckDatabaseResponse::default()
+                    }
+                },
                 Err(why) => unchecked(why),
             },
             ResourceKind::Stream | ResourceKind::Endpoint if self.allow_participant => {
@@ -90,7 +84,7 @@ impl Call<'_> {
     }
 
     /// Asks the database each time, because it may have restarted or failed over. The inner error is why that failed.
-    async fn locate(&self, resource: &ResourceName) -> Result<Result<Location, String>, ApiError> {
+    async fn locate(&self, resource: &ResourceName) -> Result<Result<Reach, String>, ApiError> {
         let Some(agent) = self.agents.get(resource) else {
             return Ok(Err(format!("the leader has no connection string for {resource}")));
         };
@@ -99,10 +93,40 @@ impl Call<'_> {
             return Ok(Err(error));
         }
         let _permit = self.calls.try_acquire().map_err(|_| self.too_many_calls())?;
-        Ok(match timeout(LOCATE_TIMEOUT, agent.database().locate()).await {
-            Ok(Ok(location)) => location.ok_or_else(|| format!("the agent of {resource} cannot name its database")),
+        let read = async {
+            let Some(location) = agent.database().locate().await? else { return Ok(None) };
+            Ok::<_, NotAnswered>(Some(Reach { location, required_login: agent.database().required_login().await? }))
+        };
+        Ok(match timeout(LOCATE_TIMEOUT, read).await {
+            Ok(Ok(reach)) => reach.ok_or_else(|| format!("the agent of {resource} cannot name its database")),
             Ok(Err(error)) => Err(with_causes(&error)),
             Err(_) => Err(format!("{resource} did not answer the leader within {LOCATE_TIMEOUT:?}")),
+        })
+    }
+}
+
+/// The branches that the leader can settle.
+struct Reach {
+    location: Location,
+    required_login: Option<String>,
+}
+
+impl Reach {
+    fn find_mismatch(&self, resource: &ResourceName, given: &Location) -> Option<String> {
+        let own = &self.location;
+        if !is_same(own, given) {
+            return Some(format!(
+                "the connection leads to another database than the resource: to {given}, and {resource} is {own}. \
+                 Correct the resource's name or a connection string"
+            ));
+        }
+        let required = self.required_login.as_ref()?;
+        let login = &given.login;
+        (!login.is_empty() && login != required).then(|| {
+            format!(
+                "the cluster could not end the branches of the role {login:?}, because it works in {resource} as \
+                 {required:?}. Let the applications and the nodes log in as the same role"
+            )
         })
     }
 }

@@ -2,13 +2,9 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use verdict_proto::v1::record_point_request::Kind;
-use verdict_protocol::{
-    LogTime, ResourceName,
-    internal::{ResourceKind, losses},
-};
+use verdict_protocol::{LogTime, PointKind, ResourceKind, ResourceName, losses};
 
-use super::{Services, losses::summarize, points::last_points};
+use super::{Services, losses::summarize};
 
 /// The state of a database, as one node sees it. Only the leader knows more than `is_configured`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,15 +36,18 @@ impl Services {
     #[must_use]
     pub fn database_stats(&self) -> BTreeMap<ResourceName, DatabaseStats> {
         let results = &self.0.sweep_results;
-        let [points, dumps] =
-            [Kind::Logs, Kind::Dumps].map(|kind| self.0.group.read(|ledger, _| last_points(ledger, kind)));
+        let settings = self.0.group.read(|ledger, _| ledger.settings().clone());
+        let points: BTreeMap<_, _> = self.0.group.read(|ledger, _| {
+            let facts = ledger.facts();
+            let latest = |name| [PointKind::Logs, PointKind::Dumps].map(|kind| facts.last_point(name, kind));
+            settings.resources.keys().map(|name| (name, latest(name))).collect()
+        });
         let stats = |name: &ResourceName| {
             let mut stats = DatabaseStats { is_configured: results.has_agent(name), ..DatabaseStats::default() };
             let losses = self.0.group.read(|ledger, _| losses(ledger).get(name).cloned());
             let summary = losses.and_then(|losses| summarize(name, &losses, Option::is_none));
             stats.lost_commits = summary.map_or(0, |it| it.lost + it.unclear);
-            stats.last_point = points.get(name.as_str()).copied();
-            stats.last_dump = dumps.get(name.as_str()).copied();
+            [stats.last_point, stats.last_dump] = points[name];
             if let Some(sweep) = results.get(name) {
                 stats.is_unreachable = sweep.error.is_some();
                 stats.has_unconfirmed_identity = sweep.unconfirmed.is_some();
@@ -61,41 +60,7 @@ impl Services {
             }
             stats
         };
-        let settings = self.0.group.read(|ledger, _| ledger.settings().clone());
         let databases = settings.resources.iter().filter(|(_, address)| ResourceKind::parse(address).is_database());
         databases.map(|(name, _)| (name.clone(), stats(name))).collect()
-    }
-}
-
-/// A problem of a database. Its text is the `error` of the resource's status, from which tools parse it again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum DatabaseProblem<'a> {
-    NoConnectionString,
-    /// With the cause.
-    Unreachable(&'a str),
-    /// With the identity that was found.
-    Unconfirmed(&'a str),
-}
-
-const NO_CONNECTION_STRING: &str = "the leader has no connection string for this database";
-const UNREACHABLE: &str = "the database cannot be read: ";
-const UNCONFIRMED: &str = "the database was failed over, restored or replaced, and has the unconfirmed identity ";
-
-impl<'a> DatabaseProblem<'a> {
-    #[must_use]
-    pub fn parse(error: &'a str) -> Option<Self> {
-        (error == NO_CONNECTION_STRING)
-            .then_some(Self::NoConnectionString)
-            .or(error.strip_prefix(UNREACHABLE).map(Self::Unreachable))
-            .or(error.strip_prefix(UNCONFIRMED).map(Self::Unconfirmed))
-    }
-
-    pub(super) fn text(self) -> String {
-        match self {
-            Self::NoConnectionString => NO_CONNECTION_STRING.to_owned(),
-            Self::Unreachable(cause) => format!("{UNREACHABLE}{cause}"),
-            Self::Unconfirmed(identity) => format!("{UNCONFIRMED}{identity}"),
-        }
     }
 }

@@ -15,13 +15,17 @@ use verdict_proto::v1::{
     ListLossesResponse, ListUndosRequest, ListUndosResponse, NodeFinding, doctor_server::Doctor,
     node_finding::Severity,
 };
-use verdict_protocol::{ResourceName, internal::known_server};
+use verdict_protocol::{ResourceName, known_server};
 
-use super::{Services, access::Credentials, context::ApiContext, error::ApiError};
-use crate::participants::{Checked, FOREIGN_BRANCHES};
+use super::{Services, access::Credentials, context::ApiContext};
+use crate::{
+    late_doubts,
+    participants::{Checked, FOREIGN_BRANCHES},
+};
 
 /// How long dropped lines of the log are reported after they were noticed.
 const REPORTED_FOR: Duration = Duration::from_secs(60);
+const LISTED_HAZARDS: usize = 100;
 
 /// The lines that the program around this node could not write to its log.
 #[derive(Debug, Default)]
@@ -59,12 +63,7 @@ impl Doctor for Service {
         &self,
         request: Request<ListLockWaitsRequest>,
     ) -> Result<Response<ListLockWaitsResponse>, Status> {
-        let credentials = Credentials::of(&request);
-        self.0.respond(match self.0.admit_and_answer(request.into_inner(), &credentials).await {
-            // The leader runs an older program, which reads no waits.
-            Err(ApiError::NeedsUpgrade(_)) => Ok(ListLockWaitsResponse::default()),
-            answer => answer,
-        })
+        self.0.route(request).await
     }
 
     async fn list_undos(&self, request: Request<ListUndosRequest>) -> Result<Response<ListUndosResponse>, Status> {
@@ -72,12 +71,7 @@ impl Doctor for Service {
     }
 
     async fn list_losses(&self, request: Request<ListLossesRequest>) -> Result<Response<ListLossesResponse>, Status> {
-        let credentials = Credentials::of(&request);
-        self.0.respond(match self.0.admit_and_answer(request.into_inner(), &credentials).await {
-            // The leader runs an older program, which knows none.
-            Err(ApiError::NeedsUpgrade(_)) => Ok(ListLossesResponse::default()),
-            answer => answer,
-        })
+        self.0.route(request).await
     }
 
     async fn list_findings(
@@ -104,6 +98,13 @@ impl ApiContext {
         }
         if let Some(problem) = self.peers.handovers.describe(Instant::now()).filter(|_| self.group.leads()) {
             findings.push(finding(Severity::Warning, problem, "the nodes' logs have the reason for each handover"));
+        }
+        if self.group.leads() {
+            let now = self.group.now();
+            let advice = "look for the branch's work in its resource, and repair the data; this shows for 24 hours";
+            let hazards = self.group.read(|ledger, _| late_doubts::recent(ledger, now));
+            let latest = hazards.into_iter().rev().take(LISTED_HAZARDS);
+            findings.extend(latest.map(|hazard| finding(Severity::Error, hazard, advice)));
         }
         if self.replica.has_slow_peers() {
             let seconds = self.replica.disk_latency().as_secs_f64();

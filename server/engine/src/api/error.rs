@@ -4,7 +4,7 @@ use thiserror::Error;
 use tonic::{Code, Status};
 use verdict_client::{Caller, wire};
 use verdict_proto::v1::{ErrorDetail, error_detail::Code as Detail};
-use verdict_protocol::{MAX_RETRY_MS, SessionName, TenantName, Xid, internal::Refusal};
+use verdict_protocol::{MAX_RETRY_MS, Refusal, SessionName, TenantName, Xid};
 use verdict_raft_log::{NodeId, ReadError, TransferError};
 
 /// When a client should call again during an election, in milliseconds.
@@ -102,7 +102,7 @@ impl ApiError {
     pub(super) fn needs_new_leader(&self) -> bool {
         match self {
             Self::NoLeader | Self::Interrupted | Self::Refused(Refusal::NotInitialized) => true,
-            Self::Forwarded(status) => status.code() == Code::Unavailable && !status.message().starts_with("FROZEN"),
+            Self::Forwarded(status) => status.code() == Code::Unavailable && !wire::is_frozen(status),
             Self::Invalid(_)
             | Self::SessionWaits { .. }
             | Self::KeyMismatch { .. }
@@ -136,6 +136,7 @@ impl ApiError {
             }
             _ => self.to_string(),
         };
+        let frozen = matches!(self, Self::Refused(Refusal::Frozen));
         let (code, detail, retry_after_ms) = match self {
             Self::NoLeader => (Code::Unavailable, Detail::NotLeader, ELECTION_MS),
             Self::Interrupted => (Code::Unavailable, Detail::Interrupted, 0),
@@ -162,7 +163,7 @@ impl ApiError {
             Self::Forwarded(status) => return status,
         };
         let (leader, leader_address) = leader.unwrap_or_default();
-        let detail = ErrorDetail { code: detail.into(), leader: leader.0, leader_address, retry_after_ms };
+        let detail = ErrorDetail { code: detail.into(), leader: leader.0, leader_address, retry_after_ms, frozen };
         wire::status(code, text, &detail)
     }
 }

@@ -4,7 +4,7 @@
 //! leaves behind.
 
 use tonic::metadata::MetadataMap;
-use verdict_protocol::{Caller, Role, internal::ResourceKind};
+use verdict_protocol::{Caller, ResourceKind, Role};
 
 use super::{access::check_serving, context::ApiContext, error::ApiError};
 

@@ -6,10 +6,7 @@ use verdict_client::wire::ToWire as _;
 use verdict_proto::v1::{
     DatabaseLosses, ListLossesRequest, ListLossesResponse, LostBranch, LostTransaction, UnclearPeriod, lost_branch,
 };
-use verdict_protocol::{
-    LogTime, ResourceName, Xid,
-    internal::{Losses, ResourceKind, Survival, losses},
-};
+use verdict_protocol::{LogTime, Losses, ResourceKind, ResourceName, Survival, Xid, losses};
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
 

@@ -8,7 +8,7 @@ use verdict_proto::{
     peer::v1::MemberState,
     v1::{ChangeMembersRequest, ChangeMembersResponse, NodeAddress},
 };
-use verdict_protocol::{ClusterVersion, OperatorNote, internal::Request};
+use verdict_protocol::{ClusterVersion, Fact, MemberStep, OperatorNote, Request};
 use verdict_raft_log::{MemberChange, MembersError, NodeId};
 
 use super::{call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
@@ -20,7 +20,6 @@ const DOWN_AFTER: Duration = Duration::from_secs(2);
 const MAX_NODES: usize = 8;
 /// The longest DNS name with a port.
 const MAX_ADDRESS_BYTES: usize = 259;
-const AUDIT_PREFIX: &str = "began to change the members: ";
 
 impl LeaderCall for ChangeMembersRequest {
     const KIND: u32 = 110;
@@ -38,10 +37,6 @@ impl LeaderCall for ChangeMembersRequest {
             return Err(ApiError::Invalid("name a node to add, remove or move".to_owned()));
         }
         api.read_barrier().await?;
-        if api.group.version() < ClusterVersion::V5 {
-            let text = "the members can change from cluster version 5: run `verdict cluster upgrade` first";
-            return Err(ApiError::NeedsUpgrade(text.to_owned()));
-        }
         let roster = &api.peers.roster;
         change.check(roster)?;
         *api.peers.leaving.lock() = change.remove.iter().map(|node| (*node, Instant::now())).collect();
@@ -146,11 +141,7 @@ impl ApiContext {
                 }
                 Ok(state) if !state.waiting.is_empty() && members.contains_key(&node) && !voters.contains(&node) => {
                     // Its last attempt may be from before it was added.
-                    let is_stale = state.waiting.contains("is not a member");
-                    obstacles.push(format!(
-                        "node {node}: {}",
-                        if is_stale { "it is about to join" } else { &state.waiting }
-                    ));
+                    obstacles.push(format!("node {node} has not joined yet. At its last attempt: {}", state.waiting));
                 }
                 Ok(_) => {}
             }
@@ -160,21 +151,25 @@ impl ApiContext {
 
     /// Records a change before its first step.
     async fn audit_change(&self, change: &MemberChange, note: OperatorNote) -> Result<(), ApiError> {
-        let action = describe_change(change);
-        let is_recorded = self.group.read(|ledger, _| {
-            let latest = ledger.audit().find(|record| record.action.starts_with(AUDIT_PREFIX));
-            latest.is_some_and(|record| record.action == action && record.note == note)
-        });
-        if !is_recorded {
-            self.request(Request::Audit { note, action }).await?;
+        let added = change.add.iter().map(|(node, address)| MemberStep::Add { node: node.0, address: address.clone() });
+        let removed = change.remove.iter().map(|node| MemberStep::Remove { node: node.0 });
+        let moved =
+            change.moved.iter().map(|(node, address)| MemberStep::Move { node: node.0, address: address.clone() });
+        let steps: Vec<MemberStep> = added.chain(removed).chain(moved).collect();
+        if self.group.read(|ledger, _| ledger.facts().is_latest_members_change(&steps, &note)) {
+            return Ok(());
         }
-        Ok(())
+        // At cluster version 8 only this wording has the fact, so it stays.
+        let described: Vec<String> = steps.iter().map(describe_step).collect();
+        let action = format!("began to change the members: {}", described.join(", "));
+        self.request(Request::Audit { note, action, fact: Some(Fact::MembersChange(steps)) }).await.map(drop)
     }
 }
 
-fn describe_change(change: &MemberChange) -> String {
-    let added = change.add.iter().map(|(node, address)| format!("add node {node} at {address}"));
-    let removed = change.remove.iter().map(|node| format!("remove node {node}"));
-    let moved = change.moved.iter().map(|(node, address)| format!("move node {node} to {address}"));
-    format!("{AUDIT_PREFIX}{}", added.chain(removed).chain(moved).collect::<Vec<_>>().join(", "))
+fn describe_step(step: &MemberStep) -> String {
+    match step {
+        MemberStep::Add { node, address } => format!("add node {node} at {address}"),
+        MemberStep::Remove { node } => format!("remove node {node}"),
+        MemberStep::Move { node, address } => format!("move node {node} to {address}"),
+    }
 }

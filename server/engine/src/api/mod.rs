@@ -64,7 +64,7 @@ use verdict_protocol::{CoordinatorStats, Settings};
 
 pub use self::{
     access::ConnectionOwner,
-    databases::{DatabaseProblem, DatabaseStats},
+    databases::DatabaseStats,
     multiplexed::MultiplexedCaller,
     stats::{AppendObserver, NodeStats},
 };
@@ -156,9 +156,7 @@ impl Services {
 
     pub(crate) fn count_late_doubts(&self) -> usize {
         let now = self.0.group.now();
-        self.0
-            .group
-            .read(|ledger, _| ledger.audit().filter(|it| crate::late_doubts::is_recent_late_doubt(it, now)).count())
+        self.0.group.read(|ledger, _| crate::late_doubts::recent(ledger, now).len())
     }
 
     /// Transactions: for clients.
@@ -191,7 +189,7 @@ impl Services {
         versions::Service(Arc::clone(&self.0))
     }
 
-    /// For applications that prepare branches in databases. Without this service they do not check their connections.
+    /// For applications that prepare branches in databases. Without this service they cannot enlist a connection.
     #[must_use]
     pub fn databases(&self) -> impl Databases + use<> {
         database_check::Service(Arc::clone(&self.0))

@@ -60,7 +60,7 @@ impl MultiplexedCaller {
         let reply = async move {
             match api.admit_and_answer(bounded::decode::<C>(request)?, &credentials).await {
                 Ok(reply) => Ok(reply.encode_to_vec().into()),
-                Err(error) => Err(api.for_client(error.into_status(api.leader()))),
+                Err(error) => Err(error.into_status(api.leader())),
             }
         };
         (C::METHOD, reply.boxed())

@@ -17,13 +17,12 @@ use verdict_proto::v1::{
     TransactionStatus, TransferLeaderRequest, TransferLeaderResponse, operator_server::Operator,
 };
 use verdict_protocol::{
-    self as protocol, BranchId, Caller, ClusterVersion, Instruction, ResourceName, Role, State,
-    internal::{self, Command, Refusal, ResourceKind},
+    self as protocol, BranchId, CallFailure, Caller, Command, ErrorKind, Instruction, Refusal, ResourceKind,
+    ResourceName, Role, State,
 };
 use verdict_raft_log::NodeId;
 
 use super::{
-    DatabaseProblem,
     access::Credentials,
     call::{Call, is_reader, page_size},
     context::ApiContext,
@@ -155,7 +154,7 @@ impl LeaderCall for ResolveRequest {
         let word = api.note(self.word)?;
         let resolution = wire::resolution(self.resolution).map_err(ApiError::Invalid)?;
         warn!(%xid, ?resolution, %word, force = self.force, "an operator asked to resolve a transaction");
-        api.change(xid, internal::Request::Resolve { xid, resolution, note: word, force: self.force }).await
+        api.change(xid, protocol::Request::Resolve { xid, resolution, note: word, force: self.force }).await
     }
 }
 
@@ -169,11 +168,6 @@ impl LeaderCall for ResolveUnchangedRequest {
         let xid = wire::xid(&xid).map_err(ApiError::Invalid)?;
         let note = api.note(word)?;
         let resolution = wire::resolution(resolution).map_err(ApiError::Invalid)?;
-        if api.group.version() < ClusterVersion::V5 {
-            return Err(ApiError::NeedsUpgrade(
-                "this needs cluster version 5: run `verdict cluster upgrade`".to_owned(),
-            ));
-        }
         let _permit = api.calls.try_acquire().map_err(|_| api.too_many_calls())?;
         warn!(%xid, ?resolution, word = %note, force, "an operator asked to resolve a transaction");
         let command = Command::Resolve { xid, resolution, note, force, seen: Some(self.seen.into()) };
@@ -198,7 +192,7 @@ impl LeaderCall for ForgetRequest {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
         let word = api.note(self.word)?;
         warn!(%xid, %word, force = self.force, "an operator asked to forget a transaction");
-        api.change(xid, internal::Request::Forget { xid, note: word, force: self.force }).await
+        api.change(xid, protocol::Request::Forget { xid, note: word, force: self.force }).await
     }
 }
 
@@ -249,7 +243,8 @@ impl LeaderCall for ListResourcesRequest {
             };
             let participant = Caller { role: Role::Participant, name: name.to_string() };
             let is_blocked = settings.blocked.contains(&participant);
-            let status = if is_blocked { resource_status(name, Some(Err(BLOCKED.to_owned()))) } else { status };
+            let status =
+                if is_blocked { resource_status(name, Some(Err(CallFailure::other(BLOCKED)))) } else { status };
             api.with_backlog(name, status)
         };
         let mut resources: Vec<_> = settings.resources.iter().map(status).collect();
@@ -259,10 +254,18 @@ impl LeaderCall for ListResourcesRequest {
 }
 
 /// `contact` tells whether the participant replies, or its last error. None if it was not called yet.
-fn resource_status(name: &ResourceName, contact: Option<Result<(), String>>) -> ResourceStatus {
+fn resource_status(name: &ResourceName, contact: Option<Result<(), CallFailure>>) -> ResourceStatus {
     let reached = matches!(contact, Some(Ok(())));
-    let error = contact.and_then(Result::err).unwrap_or_default();
-    ResourceStatus { resource: name.to_string(), reached, error, ..ResourceStatus::default() }
+    let mut status = ResourceStatus { resource: name.to_string(), reached, ..ResourceStatus::default() };
+    if let Some(Err(failure)) = &contact {
+        set_error(&mut status, failure);
+    }
+    status
+}
+
+fn set_error(status: &mut ResourceStatus, failure: &CallFailure) {
+    status.error.clone_from(&failure.text);
+    status.set_error_kind(failure.kind.to_wire());
 }
 
 impl ApiContext {
@@ -272,13 +275,13 @@ impl ApiContext {
         self.group.read(|ledger, coordinator| {
             status.unsettled = ledger.unsettled_at(name);
             // Skip branches that wait for other branches: in a saga, that can take days.
-            let is_called = |it: &_| coordinator.is_called(*it) && internal::Parking::of(ledger, *it).is_none();
+            let is_called = |it: &_| coordinator.is_called(*it) && protocol::Parking::of(ledger, *it).is_none();
             let Some(oldest) = ledger.unsettled_branches(name).find(is_called) else { return };
             status.oldest_ms = ledger.transaction(oldest.xid).map_or(0, |open| wire::age_ms(open, now));
             let Some(blocker) = coordinator.blocker(oldest) else { return };
             status.next_attempt_ms = blocker.next_attempt_at.map_or(0, |at| at.since(now));
             if status.error.is_empty() {
-                blocker.error.clone_into(&mut status.error);
+                set_error(&mut status, blocker.error);
             }
         });
         status
@@ -361,13 +364,25 @@ impl ApiContext {
     fn database_status(&self, name: &ResourceName) -> ResourceStatus {
         let Some(SweepResult { error, unconfirmed, count, prepared, .. }) = self.sweep_results.get(name) else {
             let is_missing = !self.sweep_results.has_agent(name);
-            return resource_status(name, is_missing.then(|| Err(DatabaseProblem::NoConnectionString.text())));
+            let text = "the leader has no connection string for this database".to_owned();
+            return resource_status(
+                name,
+                is_missing.then_some(Err(CallFailure { kind: ErrorKind::NoConnectionString, text })),
+            );
         };
         let is_trusted = unconfirmed.is_none();
-        let problem = error
-            .as_deref()
-            .map(DatabaseProblem::Unreachable)
-            .or(unconfirmed.as_deref().map(DatabaseProblem::Unconfirmed));
+        let problem = match (&error, &unconfirmed) {
+            (Some(cause), _) => {
+                Some(CallFailure { kind: ErrorKind::Unreadable, text: format!("the database cannot be read: {cause}") })
+            }
+            (None, Some(identity)) => Some(CallFailure {
+                kind: ErrorKind::UnconfirmedIdentity,
+                text: format!(
+                    "the database was failed over, restored or replaced, and has the unconfirmed identity {identity}"
+                ),
+            }),
+            (None, None) => None,
+        };
         ResourceStatus {
             prepared_count: count as u64,
             prepared: prepared
@@ -375,17 +390,18 @@ impl ApiContext {
                 .map(|(branch, since)| self.prepared(name, branch, since, is_trusted))
                 .collect(),
             reached: error.is_none(),
-            error: problem.map(DatabaseProblem::text).unwrap_or_default(),
-            ..resource_status(name, None)
+            unconfirmed_identity: unconfirmed.unwrap_or_default(),
+            ..resource_status(name, problem.map(Err))
         }
     }
 
     fn xa_status(&self, name: &ResourceName) -> ResourceStatus {
         match (self.streams.check_attached(name), self.sweep_results.get(name)) {
             (Ok(()), Some(SweepResult { error, .. })) => {
-                ResourceStatus { error: error.unwrap_or_default(), ..self.database_status(name) }
+                let error_kind = if error.is_some() { ErrorKind::Other.to_wire().into() } else { 0 };
+                ResourceStatus { error: error.unwrap_or_default(), error_kind, ..self.database_status(name) }
             }
-            (attached, _) => resource_status(name, Some(attached)),
+            (attached, _) => resource_status(name, Some(attached.map_err(CallFailure::other))),
         }
     }
 

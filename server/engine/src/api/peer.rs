@@ -307,8 +307,7 @@ impl ApiContext {
             // `join` may name this node. Its clock must not count twice.
             return Ok(());
         }
-        self.group.check_program(&self.replica, message.from, message.highest_version)?;
-        self.peers.versions.record(NodeId(message.from), message.highest_version);
+        self.peers.versions.admit(NodeId(message.from), message.highest_version)?;
         self.clocks.record(NodeId(message.from), message.wall_ms);
         Ok(())
     }

@@ -6,11 +6,7 @@
 //!   ResumeCommits ─▶ a majority confirms this leader ─▶ nothing has committed meanwhile ─▶ the snapshots agree
 //! ```
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
 use tokio::{
@@ -25,8 +21,7 @@ use verdict_proto::v1::{
     ResumeCommitsRequest, ResumeCommitsResponse, SagaAtPoint, points_server::Points, record_point_request::Kind,
 };
 use verdict_protocol::{
-    ClusterId, Ledger, LogTime, Outcome, ResourceName, RestoreStage, Xid,
-    internal::{self, Refusal, ResourceKind},
+    self as protocol, ClusterId, Fact, Outcome, PointKind, Refusal, ResourceKind, ResourceName, RestoreStage, Xid,
 };
 
 use super::{Services, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
@@ -155,34 +150,18 @@ impl LeaderCall for RecordPointRequest {
             return Err(ApiError::Invalid(format!("a point's name has 1 to {MAX_NAME} letters, digits, - and _")));
         }
         let names: Vec<&str> = resources.iter().map(ResourceName::as_str).collect();
-        let action = format!("{}{}{AT_POINT}{}", start_of_action(self.kind()), names.join(", "), self.name);
+        let (kind, did) = match self.kind() {
+            Kind::Logs => (PointKind::Logs, "recorded the log positions of"),
+            Kind::Dumps => (PointKind::Dumps, "dumped"),
+            Kind::Snapshots => (PointKind::Snapshots, "ran a program on"),
+        };
+        // At cluster version 8 only this wording has the fact, so it stays.
+        let action = format!("{did} {} at the point {}", names.join(", "), self.name);
+        let fact = Some(Fact::Point { kind, databases: resources });
         let note = api.note(Some(OperatorNote { who: self.who, why: self.why, ..Default::default() }))?;
-        api.request(internal::Request::Audit { note, action }).await?;
+        api.request(protocol::Request::Audit { note, action, fact }).await?;
         Ok(RecordPointResponse {})
     }
-}
-
-const AT_POINT: &str = " at the point ";
-
-/// The metrics read these words in the audit log, so they must stay.
-fn start_of_action(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Logs => "recorded the log positions of ",
-        Kind::Dumps => "dumped ",
-        Kind::Snapshots => "ran a program on ",
-    }
-}
-
-/// For each database, when its latest point of this kind was recorded.
-pub(super) fn last_points(ledger: &Ledger, kind: Kind) -> BTreeMap<String, LogTime> {
-    let mut found = BTreeMap::new();
-    for record in ledger.audit() {
-        let listed = record.action.strip_prefix(start_of_action(kind)).and_then(|rest| rest.split_once(AT_POINT));
-        for name in listed.into_iter().flat_map(|(names, _)| names.split(", ")) {
-            found.entry(name).or_insert(record.at);
-        }
-    }
-    found.into_iter().map(|(name, at)| (name.to_owned(), at)).collect()
 }
 
 impl Call<'_> {

@@ -3,13 +3,9 @@
 //! A service may echo a card number in its refusal or error, and an application may give an exception as its reason.
 //! The codes stay, so that a reader still sees what has gone wrong, and where.
 
+use verdict_client::wire::error_kind;
 use verdict_proto::v1;
-use verdict_protocol::{
-    ResourceName, Settings,
-    internal::{ResourceKind, Skip},
-};
-
-use crate::{STILL_RUNNING, group::parking::PARKED};
+use verdict_protocol::{ErrorKind, ResourceKind, ResourceName, Settings, Skip};
 
 const HIDDEN: &str = "(only operators and admins see this text)";
 
@@ -39,18 +35,20 @@ impl<T: Redact> Redact for Vec<T> {
 }
 
 /// The error of a web service has the start of its reply.
-fn redact_error(error: &mut String, resource: &str, settings: &Settings) {
-    let kind = ResourceName::try_from(resource).ok().and_then(|name| ResourceKind::of(&name, settings));
+fn redact_error(error: &mut String, kind: ErrorKind, resource: &str, settings: &Settings) {
+    let resource = ResourceName::try_from(resource).ok().and_then(|name| ResourceKind::of(&name, settings));
     // A resource that has been removed may have been a web service.
-    if error.is_empty() || kind.is_some_and(|kind| !kind.calls_web_service()) {
+    if error.is_empty() || resource.is_some_and(|resource| !resource.calls_web_service()) {
         return;
     }
-    if Skip::ALL.iter().any(|skip| skip.name() == error) {
+    if Skip::from_error_kind(kind).is_some() {
         return;
     }
-    // The beginning tells clients the state of the step.
-    let state = [PARKED, STILL_RUNNING].into_iter().find(|state| error.starts_with(state));
-    *error = state.map_or_else(|| HIDDEN.to_owned(), |state| format!("{} {HIDDEN}", state.trim_end()));
+    *error = match kind {
+        ErrorKind::Parked => format!("parked: {HIDDEN}"),
+        ErrorKind::StillRunning => format!("still running {HIDDEN}"),
+        _ => HIDDEN.to_owned(),
+    };
 }
 
 impl Redact for v1::TransactionStatus {
@@ -59,7 +57,7 @@ impl Redact for v1::TransactionStatus {
         self.reason.redact(settings);
         for branch in &mut self.branches {
             branch.reason.redact(settings);
-            redact_error(&mut branch.last_error, &branch.resource, settings);
+            redact_error(&mut branch.last_error, error_kind(branch.error_kind), &branch.resource, settings);
         }
     }
 }
@@ -70,7 +68,7 @@ impl Redact for v1::StepDetails {
         self.result.clear();
         self.refusal.redact(settings);
         for call in self.run.iter_mut().chain(&mut self.settle) {
-            redact_error(&mut call.last_error, &self.resource, settings);
+            redact_error(&mut call.last_error, error_kind(call.error_kind), &self.resource, settings);
         }
     }
 }
@@ -86,24 +84,24 @@ impl Redact for v1::SagaStatus {
 impl Redact for v1::ListedSaga {
     fn redact(&mut self, settings: &Settings) {
         // The error may be that of any of its steps.
-        redact_error(&mut self.error, "", settings);
+        redact_error(&mut self.error, ErrorKind::Other, "", settings);
     }
 }
 
 impl Redact for v1::ListParkedResponse {
     fn redact(&mut self, settings: &Settings) {
         for step in &mut self.steps {
-            redact_error(&mut step.reason, &step.resource, settings);
+            redact_error(&mut step.reason, ErrorKind::Other, &step.resource, settings);
         }
         for problems in &mut self.resources {
-            redact_error(&mut problems.reason, &problems.resource, settings);
+            redact_error(&mut problems.reason, ErrorKind::Other, &problems.resource, settings);
         }
     }
 }
 
 impl Redact for v1::ResourceStatus {
     fn redact(&mut self, settings: &Settings) {
-        redact_error(&mut self.error, &self.resource, settings);
+        redact_error(&mut self.error, error_kind(self.error_kind), &self.resource, settings);
     }
 }
 

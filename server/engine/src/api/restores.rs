@@ -10,10 +10,7 @@ use verdict_proto::v1::{
     AdvanceRestoreRequest, CloseRestoreRequest, RecordGroup, RestoreStatus, ReviewRequest, ReviewResponse,
     ReviewedTransaction, ScanRecordsRequest, ScanRecordsResponse, restore_status::Stage, restores_server::Restores,
 };
-use verdict_protocol::{
-    ClusterVersion, OperatorNote, RestoreError, Thaw, Xid,
-    internal::{self, Command, ResourceKind, StepNote},
-};
+use verdict_protocol::{self as protocol, Command, OperatorNote, ResourceKind, RestoreError, StepNote, Thaw, Xid};
 
 use super::{
     Services,
@@ -25,13 +22,13 @@ use super::{
     thaw::{evidence, optional_xid},
     wire,
 };
-use crate::restore::{Action, BackupEnd, Holdings, Loss, Survey, is_overdue, judge};
+use crate::restore::{Action, Holdings, Loss, Problem, Survey, is_overdue, judge};
 
 /// A review begins no further transaction after this time.
 const TIME_PER_PAGE: Duration = Duration::from_secs(1);
 const LISTED_GROUPS: usize = 200;
 const LISTED_XIDS: usize = 1_000;
-/// More sagas of one page share an audit record. Otherwise they would push the restore's own record out of the ledger.
+/// More sagas of one page share an audit record. Otherwise they would push all other records out of the ledger.
 const AUDITED_SINGLY: usize = 20;
 const CONTINUED_AT_ONCE: usize = 100;
 
@@ -84,7 +81,10 @@ impl LeaderCall for ReviewRequest {
             xids.extend(survey.frozen.keys());
         }
         xids.sort_unstable();
-        let is_short = api.group.read(|ledger, _| BackupEnd::of(ledger)).is_some_and(|end| end.is_recent);
+        let is_short = api
+            .group
+            .read(|ledger, _| ledger.facts().backup_end(ledger.incarnation()))
+            .is_some_and(|end| end.is_recent);
         let loss = Loss { is_accepted: self.accept_loss, is_short };
         let began = Instant::now();
         let mut transactions = Vec::new();
@@ -101,12 +101,13 @@ impl LeaderCall for ReviewRequest {
                 let pattern = held.pattern(ledger.transaction(xid));
                 (judge(ledger, xid, &held, loss), key.unwrap_or_default(), pattern, ledger.has_branch_list(xid))
             });
+            let has_no_trace = action == Err(Problem::NoTrace);
             let result = match action {
                 _ if self.continue_sagas && api.group.read(|ledger, _| is_overdue(ledger, xid)) => {
                     Err(ApiError::Invalid("its time limit has passed: use --committed or --aborted".to_owned()))
                 }
                 _ if self.continue_sagas => api.check_continuing(xid, &held).map(|xid| continued.extend(xid)),
-                Err(problem) => Err(ApiError::Invalid(problem.to_owned())),
+                Err(problem) => Err(ApiError::Invalid(problem.to_string())),
                 Ok(_) if !has_list && !survey.errors.is_empty() => {
                     Err(ApiError::Invalid("a resource that does not reply may hold a branch".to_owned()))
                 }
@@ -126,7 +127,13 @@ impl LeaderCall for ReviewRequest {
                 Err(ApiError::Invalid(problem)) => problem,
                 result => result.map(|()| String::new())?,
             };
-            transactions.push(ReviewedTransaction { xid: xid.to_wire(), key, pattern, problem });
+            transactions.push(ReviewedTransaction {
+                xid: xid.to_wire(),
+                key,
+                pattern,
+                has_no_trace: has_no_trace && !self.continue_sagas,
+                problem,
+            });
         }
         api.continue_sagas(&continued, &note).await?;
         Ok(ReviewResponse { transactions, more })
@@ -176,9 +183,6 @@ impl ApiContext {
                 "only a saga in the backup can go on, unless its steps show an outcome".to_owned(),
             ));
         }
-        if self.group.version() < ClusterVersion::V6 {
-            return Err(ApiError::Invalid("it can go on after `verdict cluster upgrade`".to_owned()));
-        }
         Ok(Some(xid))
     }
 
@@ -190,11 +194,11 @@ impl ApiContext {
             }
             _ => xids.iter().map(|xid| format!("continued {xid}")).collect(),
         };
-        let audit = |action| self.request(internal::Request::Audit { note: note.clone(), action });
+        let audit = |action| self.request(protocol::Request::Audit { note: note.clone(), action, fact: None });
         try_join_all(actions.into_iter().map(audit).collect::<Vec<_>>()).await?;
         let incarnation = self.group.read(|ledger, _| ledger.incarnation());
         let resume =
-            |xid| self.request(internal::Request::Note { xid, notes: vec![(1, StepNote::Continued { incarnation })] });
+            |xid| self.request(protocol::Request::Note { xid, notes: vec![(1, StepNote::Continued { incarnation })] });
         for part in xids.chunks(CONTINUED_AT_ONCE) {
             try_join_all(part.iter().copied().map(resume).collect::<Vec<_>>()).await?;
         }

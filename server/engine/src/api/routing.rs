@@ -12,7 +12,7 @@ use verdict_client::{
     wire::{self, LEADER, LEADER_ADDRESS},
 };
 use verdict_proto::peer::v1::{ForwardError, ForwardReply, forward_reply};
-use verdict_protocol::{ClusterVersion, Xid, internal::Refusal};
+use verdict_protocol::{Refusal, Xid};
 use verdict_raft_log::NodeId;
 
 use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError};
@@ -87,18 +87,10 @@ impl ApiContext {
                 Ok(response)
             }
             Err(error) => {
-                let mut status = self.for_client(error.into_status(self.leader()));
+                let mut status = error.into_status(self.leader());
                 self.add_leader(status.metadata_mut());
                 Err(status)
             }
-        }
-    }
-
-    /// Encodes the details of an error as this node's clients expect them.
-    pub(super) fn for_client(&self, status: Status) -> Status {
-        match self.compatibility.bare_error_details.then(|| wire::detail(&status)).flatten() {
-            Some(detail) => Status::with_details(status.code(), status.message(), detail.encode_to_vec().into()),
-            None => status,
         }
     }
 
@@ -277,15 +269,9 @@ impl ApiContext {
         if let Some(date) = self.xid_date().and_then(|date| date.parse().ok()) {
             metadata.insert(wire::XID_DATE, date);
         }
-        let version = self.group.read(|ledger, _| ledger.version());
-        // An older agent would take the start of a named branch in MariaDB for its prepare.
-        if version >= ClusterVersion::V7 {
-            metadata.insert(wire::BRANCH_NAMES, 1_u32.into());
-        }
-        // An older agent could not read such evidence of PostgreSQL.
-        if version >= ClusterVersion::V8 {
-            metadata.insert(wire::VOTE_ORIGINS, 1_u32.into());
-        }
+        // The SDKs of release 0.1.5 wait for these before they name branches and send origins.
+        metadata.insert(wire::BRANCH_NAMES, 1_u32.into());
+        metadata.insert(wire::VOTE_ORIGINS, 1_u32.into());
         let Some((leader, address)) = self.leader() else { return };
         metadata.insert(LEADER, leader.0.into());
         if let Ok(address) = address.parse() {

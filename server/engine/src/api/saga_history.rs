@@ -6,10 +6,7 @@ use prost::Message as _;
 use tokio::time::sleep;
 use verdict_client::wire::ToWire as _;
 use verdict_proto::v1::{self, SagaStatus};
-use verdict_protocol::{
-    ClusterVersion, EndedTransaction, Key, Reason, ResourceName, Xid,
-    internal::{ResourceKind, name_refusal},
-};
+use verdict_protocol::{ClusterVersion, EndedTransaction, Key, Reason, ResourceKind, ResourceName, Xid, name_refusal};
 
 use super::{call::Call, error::ApiError};
 use crate::{
@@ -63,7 +60,7 @@ impl Call<'_> {
         };
         let found = self.search_ended(xid, name, wanted).await?;
         let Some((mut ended, kept)) = found else { return Ok(None) };
-        let kept = KeptSaga::decode(&*kept).unwrap_or_default();
+        let kept = KeptSaga::read(&kept);
         if let Some(reason) = &mut ended.reason
             && let Some((named, own)) = kept.steps.iter().find_map(|step| self.refusal_of_participant(step))
         {

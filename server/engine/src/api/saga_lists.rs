@@ -11,8 +11,7 @@ use verdict_proto::v1::{
     saga_lists_server::SagaLists,
 };
 use verdict_protocol::{
-    BranchId, Ledger, LogTime, OpenTransaction, Outcome, Phase, Xid,
-    internal::{Coordinator, Parking, ResourceKind},
+    BranchId, Coordinator, ErrorKind, Ledger, LogTime, OpenTransaction, Outcome, Parking, Phase, ResourceKind, Xid,
 };
 
 use super::{
@@ -24,7 +23,7 @@ use super::{
     transactions::SEARCHED_AT_ONCE,
     wire,
 };
-use crate::{STILL_RUNNING, group::parking};
+use crate::group::parking;
 
 #[derive(Debug)]
 struct Service(Arc<ApiContext>);
@@ -104,7 +103,8 @@ fn describe(ledger: &Ledger, coordinator: &Coordinator, now: LogTime, xid: Xid) 
             let kind = ResourceKind::of(&step.resource, ledger.settings());
             let is_signal = kind.is_some_and(ResourceKind::takes_signals);
             only_waits &= kind.is_some_and(ResourceKind::only_waits);
-            error = error.or(coordinator.blocker(id).map(|it| it.error).filter(|it| !it.starts_with(STILL_RUNNING)));
+            error =
+                error.or(coordinator.blocker(id).map(|it| it.error).filter(|it| it.kind != ErrorKind::StillRunning));
             current.push(Step { number, resource: step.resource.to_string(), is_signal });
         }
     }
@@ -124,7 +124,7 @@ fn describe(ledger: &Ledger, coordinator: &Coordinator, now: LogTime, xid: Xid) 
         stage: stage.into(),
         current,
         step_count: u32::try_from(open.branches.len()).unwrap_or(u32::MAX),
-        error: parked.map_or_else(|| error.unwrap_or_default().to_owned(), parking::describe),
+        error: parked.map_or_else(|| error.map(|error| error.text.clone()).unwrap_or_default(), parking::describe),
         age_ms: wire::age_ms(open, now),
         left_ms: None,
     })

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    ClusterVersion, NewBranch, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings, StepKind,
-    StepOrder, Xid, format_duration,
-    internal::{self, Refusal, ResourceKind, timer_delay_ms},
+    self as protocol, NewBranch, PlannedStep, Refusal, ReplyWhen, ResourceKind, ResourceName, RetryPolicy, SagaPlan,
+    Settings, StepKind, StepOrder, Xid, format_duration, timer_delay_ms,
 };
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, web_plans, wire};
@@ -66,9 +65,6 @@ async fn run(
     if keep_aborted && wire.key.is_empty() {
         return Err(ApiError::Invalid("keep_aborted: needs an idempotency key".to_owned()));
     }
-    if keep_aborted && api.group.version() < ClusterVersion::V5 {
-        return Err(ApiError::NeedsUpgrade("keep_aborted: run `verdict cluster upgrade` first".to_owned()));
-    }
     let xid = api.own_xid(&wire.xid)?;
     let reply_when = match v1::ReplyWhen::try_from(wire.reply_when) {
         Ok(v1::ReplyWhen::Decision) => ReplyWhen::Decided,
@@ -84,7 +80,7 @@ async fn run(
     if plan.steps.iter().any(is_built_in) || !references.is_empty() {
         check_late_steps(api, &plan, &settings).map_err(ApiError::Invalid)?;
         // Sizes first, because the next checks compare each step with all others.
-        internal::check_plan(&plan, api.group.version())?;
+        protocol::check_plan(&plan, api.group.version())?;
         check_built_ins(&plan, &settings).map_err(ApiError::Invalid)?;
         // A repeat must get the saga's status, even if the configuration has changed since.
         let is_repeat = api.group.read(|ledger, _| {
@@ -97,10 +93,10 @@ async fn run(
     api.check_postdating(xid)?;
     let key = plan.key.clone();
     let tenant = api.tenant.clone();
-    let submitted = api.change(xid, internal::Request::Submit { xid, plan, tenant, keep_aborted, notes, reply_when });
+    let submitted = api.change(xid, protocol::Request::Submit { xid, plan, tenant, keep_aborted, notes, reply_when });
     let submitted = submitted.await.map_err(|error| match error {
         ApiError::Refused(Refusal::KeyMismatch { holder })
-            if api.group.read(|ledger, _| internal::is_thawed_without_list(ledger, holder)) =>
+            if api.group.read(|ledger, _| protocol::is_thawed_without_list(ledger, holder)) =>
         {
             Refusal::KeyTaken { holder }.into()
         }
@@ -110,7 +106,7 @@ async fn run(
     match submitted {
         // The same saga, submitted earlier under another xid.
         Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
-            match api.request(internal::Request::Await { xid: holder, reply_when }).await {
+            match api.request(protocol::Request::Await { xid: holder, reply_when }).await {
                 // The key is kept longer than the outcome.
                 Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => {
                     Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder)))
@@ -135,12 +131,8 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
     let time_limit_ms = if wire.time_limit_ms == 0 { DEFAULT_TIME_LIMIT_MS.min(longest) } else { wire.time_limit_ms };
     if time_limit_ms > longest {
         return Err(format!(
-            "time_limit_ms: {time_limit_ms} is above the {longest} allowed: see retention.longest_lifetime, or before \
-             cluster version 5 retention.lifetime"
+            "time_limit_ms: {time_limit_ms} is above the {longest} allowed: see retention.longest_lifetime"
         ));
-    }
-    if xid.is_postdated() && api.group.version() < ClusterVersion::V5 {
-        return Err("a time limit above one hour needs cluster version 5: run `verdict cluster upgrade`".to_owned());
     }
     if wire.steps.is_empty() {
         return Err("steps: a saga needs at least one step".to_owned());

@@ -5,10 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use verdict_proto::v1::{OpenSessionRequest, OpenSessionResponse, sessions_server::Sessions};
-use verdict_protocol::{
-    BranchId, SessionName,
-    internal::{self, Reply},
-};
+use verdict_protocol::{self as protocol, BranchId, Reply, SessionName};
 
 use super::{call::Call, context::ApiContext, error::ApiError, routing::LeaderCall, wire};
 
@@ -37,7 +34,7 @@ impl LeaderCall for OpenSessionRequest {
         let name = SessionName::try_from(self.name).map_err(|error| ApiError::Invalid(format!("name: {error}")))?;
         let name = api.session_name(name);
         let instance = wire::instance(&self.instance).map_err(ApiError::Invalid)?;
-        let request = api.request(internal::Request::OpenSession { name: name.clone(), instance });
+        let request = api.request(protocol::Request::OpenSession { name: name.clone(), instance });
         let Ok(reply) = timeout(MAX_WAIT, request).await else { return Err(api.session_waits(&name)) };
         let Reply::Session { epoch } = reply? else { return Err(ApiError::Interrupted) };
         Ok(OpenSessionResponse { epoch })
@@ -53,7 +50,7 @@ impl ApiContext {
             let undecided = branches_of.filter(|(_, branch)| branch.vote.is_none());
             let described = undecided.take(MAX_NAMED_BRANCHES).map(|(number, branch)| {
                 let blocker = coordinator.blocker(BranchId { xid, number: *number });
-                let error = blocker.map_or("no answer yet", |blocker| blocker.error);
+                let error = blocker.map_or("no answer yet", |blocker| &blocker.error.text);
                 format!("branch {number} ({}: {error})", branch.resource)
             });
             let branches = described.collect::<Vec<_>>().join(", ");

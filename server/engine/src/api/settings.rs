@@ -6,7 +6,7 @@ use verdict_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest, ListAuditRequest,
     ListAuditResponse,
 };
-use verdict_protocol::internal::{self, Reply, ResourceKind};
+use verdict_protocol::{self as protocol, AuditRecord, Reply, ResourceKind};
 
 use super::{
     call::{Call, page_size},
@@ -40,13 +40,6 @@ impl LeaderCall for ChangeSettingsRequest {
         let is_new = |(name, address): &(&_, &String)| current.resources.get(*name) != Some(*address);
         for (name, address) in wanted.resources.iter().filter(is_new) {
             let kind = ResourceKind::parse(address);
-            if api.group.read(|ledger, _| ledger.version()) < kind.first_version() {
-                let otherwise =
-                    if kind.is_database() { ", or set `identity` in each node's configuration" } else { "" };
-                return Err(ApiError::Invalid(format!(
-                    "resources.{name}: run `verdict cluster upgrade` first{otherwise}"
-                )));
-            }
             let former = ResourceKind::of(name, &current).filter(|former| !kind.can_replace(*former));
             let branches = api.group.read(|ledger, _| ledger.unsettled_at(name));
             if let Some(former) = former.filter(|_| branches > 0) {
@@ -71,7 +64,7 @@ impl LeaderCall for ChangeSettingsRequest {
             });
         }
         let summary = changes.join("; ");
-        let request = internal::Request::ChangeSettings {
+        let request = protocol::Request::ChangeSettings {
             based_on: self.version,
             settings: Box::new(wanted),
             note: note.clone(),
@@ -116,10 +109,15 @@ impl LeaderCall for ListAuditRequest {
                 Err(_) => page.more = true,
             }
         }
-        Ok(ListAuditResponse {
-            records: page.records.into_iter().map(|record| record.to_wire()).collect(),
-            more: page.more,
-        })
+        let records = api.group.read(|ledger, _| {
+            let facts = ledger.facts();
+            let to_wire = |record: AuditRecord| {
+                let changes_settings = Some(facts.is_settings_change(&record));
+                verdict_proto::v1::AuditRecord { changes_settings, ..record.to_wire() }
+            };
+            page.records.into_iter().map(to_wire).collect()
+        });
+        Ok(ListAuditResponse { records, more: page.more })
     }
 }
 

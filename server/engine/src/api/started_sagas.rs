@@ -6,8 +6,8 @@ use tonic::{Request, Response, Status};
 use verdict_client::{Voted, wire::FromWire as _};
 use verdict_proto::v1::{self, FindSagaRequest, PrepareResponse, SagaStatus, SignalRequest, sagas_server::Sagas};
 use verdict_protocol::{
-    BranchId, BranchNumber, Key, Ledger, Phase, Reason, ResourceName, State, Vote, Xid,
-    internal::{self, Refusal, ResourceKind},
+    self as protocol, BranchId, BranchNumber, Key, Ledger, Phase, Reason, Refusal, ResourceKind, ResourceName, State,
+    Vote, Xid,
 };
 
 use super::{
@@ -95,14 +95,14 @@ impl LeaderCall for SignalRequest {
         let Some((number, resource)) = step else { return api.saga_status(xid, None) };
         let (verb, request) = match vote {
             Vote::Prepared => {
-                ("approved", internal::Request::Vote { branch: BranchId { xid, number }, vote, reason: None, output })
+                ("approved", protocol::Request::Vote { branch: BranchId { xid, number }, vote, reason: None, output })
             }
             // A rollback, because a REFUSED vote after an approval would be reported as a broken promise.
             Vote::Refused => {
                 let why = if self.reason.is_empty() { String::new() } else { format!(": {}", self.reason) };
                 let reason =
                     Reason::refused(format!("step {number} ({resource}) was rejected{why}"), "REJECTED", false);
-                ("rejected", internal::Request::Rollback { xid, reason })
+                ("rejected", protocol::Request::Rollback { xid, reason })
             }
             Vote::ReadOnly => return Err(ApiError::Invalid("vote: must be PREPARED or REFUSED".to_owned())),
         };

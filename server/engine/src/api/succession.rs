@@ -1,17 +1,14 @@
 //! A restored node tells those of the lost cluster to stop. They would still call web services, which nothing can fence.
 
 use verdict_proto::peer::v1::Message;
-use verdict_protocol::{Ledger, OperatorNote, RestoreStage, internal::Request};
+use verdict_protocol::{Fact, OperatorNote, Request, RestoreStage};
 
 use super::{Services, context::ApiContext, error::ApiError};
 use crate::cluster::SUPERSEDED;
 
 impl Services {
     pub(crate) fn has_restore_finish_run(&self) -> bool {
-        self.0.group.read(|ledger, _| {
-            let action = finish_action(ledger);
-            ledger.audit().any(|record| record.action == action)
-        })
+        self.0.group.read(|ledger, _| ledger.facts().has_restore_finish_run(ledger.incarnation()))
     }
 
     pub(crate) async fn supersede(&self, address: &str) {
@@ -25,15 +22,15 @@ impl Services {
     }
 }
 
-fn finish_action(ledger: &Ledger) -> String {
-    format!("ran restore finish for incarnation {}", ledger.incarnation())
-}
-
 impl ApiContext {
     /// Only the restored node has the old addresses, and another one may lead by now. So the log tells it.
     pub(super) async fn record_finish(&self, note: &OperatorNote) -> Result<(), ApiError> {
-        let action = self.group.read(|ledger, _| finish_action(ledger));
-        self.request(Request::Audit { note: note.clone(), action }).await.map(drop)
+        let incarnation = self.group.read(|ledger, _| ledger.incarnation());
+        // At cluster version 8 only this wording has the fact, so it stays.
+        let action = format!("ran restore finish for incarnation {incarnation}");
+        self.request(Request::Audit { note: note.clone(), action, fact: Some(Fact::RestoreFinishRan { incarnation }) })
+            .await
+            .map(drop)
     }
 
     /// Also if this node has run all along: it may have been cut off, and taken for lost.

@@ -4,9 +4,7 @@ use verdict_client::wire::{FromWire as _, ToWire as _};
 use verdict_proto::v1::{
     FrozenBranch, FrozenTransaction, ListFrozenRequest, ListFrozenResponse, RestoreStatus, ThawRequest, frozen_branch,
 };
-use verdict_protocol::{
-    Evidence, FoundBranches, Ledger, Outcome, ResourceName, RestoreError, Thaw, Xid, internal::Command,
-};
+use verdict_protocol::{Command, Evidence, FoundBranches, Ledger, Outcome, ResourceName, RestoreError, Thaw, Xid};
 
 use super::{backups::unread, call::Call, error::ApiError, routing::LeaderCall, wire};
 use crate::restore::{Holding, Holdings, missing_steps, shows_abort};

@@ -10,8 +10,8 @@ use verdict_proto::v1::{
     RollbackRequest, RunSagaRequest, Settlement, TransactionStatus, WatchRequest, transactions_server::Transactions,
 };
 use verdict_protocol::{
-    self as protocol, BranchId, BranchNumber, Key, Ledger, OpenTransaction, Reason, ReasonCode, ResourceName, Xid,
-    internal::{self, Claim, Refusal, WorkDigest},
+    self as protocol, BranchId, BranchNumber, Claim, Key, Ledger, OpenTransaction, Reason, ReasonCode, Refusal,
+    ResourceName, WorkDigest, Xid,
 };
 
 use super::{
@@ -92,7 +92,7 @@ impl LeaderCall for BeginRequest {
             claim = Claim { work: WorkDigest::new(self.work_digest), is_held: self.sends_holds };
             api.abort_silent_holder(key, xid).await?;
         }
-        let begin = internal::Request::Begin { xid, timeout_ms, key: key.clone(), claim, session, tenant };
+        let begin = protocol::Request::Begin { xid, timeout_ms, key: key.clone(), claim, session, tenant };
         match api.change(xid, begin).await {
             Err(ApiError::Refused(Refusal::KeyMismatch { holder })) => Err(api.key_mismatch(key.as_ref(), holder)),
             Err(ApiError::Refused(Refusal::KeyTaken { holder })) => Ok(api.status_of_key(key.as_ref(), holder)),
@@ -120,14 +120,14 @@ impl LeaderCall for EnlistRequest {
         self.branches.iter().try_for_each(|branch| api.check_resource(&branch.resource))?;
         api.check_length(xid, self.branches.len()).map_err(|refusal| without_retry(refusal.into()))?;
         let branches = wire::new_branches(api, xid, self.branches).map_err(ApiError::Invalid)?;
-        if let Some(refusal) = api.group.read(|ledger, _| internal::refusal_of_postdated(ledger, xid, branches.iter()))
+        if let Some(refusal) = api.group.read(|ledger, _| protocol::refusal_of_postdated(ledger, xid, branches.iter()))
         {
             return Err(refusal.into());
         }
         let timeout_ms = api.timeout_ms(0)?;
         let numbers: Vec<_> = branches.iter().map(|branch| branch.number).collect();
         let mut status = api
-            .change(xid, internal::Request::Enlist { xid, branches, timeout_ms, tenant: api.tenant_for(xid) })
+            .change(xid, protocol::Request::Enlist { xid, branches, timeout_ms, tenant: api.tenant_for(xid) })
             .await
             .map_err(without_retry)?;
         api.limit_for_participant(&mut status);
@@ -147,6 +147,7 @@ impl LeaderCall for CommitRequest {
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
         let xid = api.own_xid(&self.xid)?;
         api.check_postdating(xid)?;
+        let forgotten = self.branches.iter().filter(|branch| branch.forgotten).map(|branch| branch.number).collect();
         let branches = wire::listed_branches(api, xid, self.branches).map_err(ApiError::Invalid)?;
         let with_vote =
             branches.iter().filter(|listed| listed.vote.is_some()).map(|listed| listed.branch.number).collect();
@@ -166,8 +167,8 @@ impl LeaderCall for CommitRequest {
             return Err(api.abort_refused(xid, refusal).await);
         }
         let find_refusal = |ledger: &Ledger, _: &_| {
-            internal::refusal_of_new(ledger, xid, &branches, session.as_ref(), tenant.as_ref())
-                .or_else(|| internal::refusal_of_postdated(ledger, xid, branches.iter().map(|listed| &listed.branch)))
+            protocol::refusal_of_new(ledger, xid, &branches, session.as_ref(), tenant.as_ref())
+                .or_else(|| protocol::refusal_of_postdated(ledger, xid, branches.iter().map(|listed| &listed.branch)))
         };
         if let Some(refusal) = api.group.read(find_refusal) {
             let error = api.abort_refused(xid, refusal.clone()).await;
@@ -179,20 +180,19 @@ impl LeaderCall for CommitRequest {
         }
         let is_open =
             |ledger: &Ledger| matches!(ledger.status(xid).state, protocol::State::Unknown | protocol::State::Active);
-        let unsafe_vote = api.group.read(|ledger, _| {
-            let former = api.agents.refuse_former_server(ledger, &branches);
-            former.or_else(|| api.agents.refuse_undurable(&branches)).filter(|_| is_open(ledger))
-        });
-        if let Some(reason) = unsafe_vote {
+        if let Some(reason) = api.agents.refuse_undurable(&branches)
+            && api.group.read(|ledger, _| is_open(ledger))
+        {
             // The commit below then returns this outcome.
-            Box::pin(api.change(xid, internal::Request::Rollback { xid, reason })).await?;
+            Box::pin(api.change(xid, protocol::Request::Rollback { xid, reason })).await?;
         }
-        let stand_in = api.agents.stand_in(branches.iter().map(|listed| &listed.branch.resource));
-        let commit = internal::Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant };
+        let stand_in = api.agents.stand_in(&branches, &forgotten);
+        let origins = api.agents.origins(&branches);
+        let commit = protocol::Request::Commit { xid, branches, origins, vote_timeout_ms, delegate, session, tenant };
         let mut status = api.change(xid, commit).await?;
         if let Some(stand_in) = stand_in {
             // The ledger learns of these settlements later than the client needs to.
-            let done = Box::pin(stand_in.settle(&api.group, xid)).await;
+            let done = Box::pin(stand_in.settle_before_reply(&api.group, xid, &api.streams.tasks)).await;
             for branch in status.branches.iter_mut().filter(|branch| done.contains(&branch.number)) {
                 branch.set_settlement(Settlement::Done);
             }
@@ -215,7 +215,7 @@ impl LeaderCall for RollbackRequest {
         api.record_intervention(|| format!("asked to cancel {xid}")).await;
         let text = if self.reason.is_empty() { "the client rolled back".to_owned() } else { self.reason };
         let reason = Reason::new(ReasonCode::Rollback, text);
-        api.change(xid, internal::Request::Rollback { xid, reason }).await
+        api.change(xid, protocol::Request::Rollback { xid, reason }).await
     }
 }
 
@@ -233,7 +233,7 @@ impl LeaderCall for GetRequest {
         api.sweep_results.locks.wait_for_round(xid).await;
         api.read_barrier().await?;
         if api.group.read(|ledger, _| ledger.has_unrecorded_expiry(xid)) {
-            api.request(internal::Request::Inquire { branch: BranchId { xid, number: 0 }, held_ms: 0 }).await?;
+            api.request(protocol::Request::Inquire { branch: BranchId { xid, number: 0 }, held_ms: 0 }).await?;
         }
         let mut status = api.conceal(xid, api.status(xid));
         let bare = |state, outcome| TransactionStatus { xid: xid.to_wire(), state, outcome, ..Default::default() };
@@ -246,7 +246,9 @@ impl LeaderCall for GetRequest {
         }
         if status.reason.is_none() {
             let now = api.group.now();
-            status.words.extend(api.group.read(|_, coordinator| wire::lock_wait_note(coordinator, xid, now)));
+            let note = api.group.read(|_, coordinator| wire::lock_wait_note(coordinator, xid, now));
+            status.lock_wait = note.as_ref().map(|note| note.why.clone()).unwrap_or_default();
+            status.words.extend(note);
         }
         api.redact(&mut status);
         api.limit_for_participant(&mut status);
@@ -315,17 +317,18 @@ impl LeaderCall for ListRequest {
 
 impl Call<'_> {
     /// Requests a change and returns the transaction's status after it.
-    pub(super) async fn change(&self, xid: Xid, request: internal::Request) -> Result<TransactionStatus, ApiError> {
-        if let internal::Request::Begin { .. } | internal::Request::Commit { .. } | internal::Request::Submit { .. } =
+    pub(super) async fn change(&self, xid: Xid, request: protocol::Request) -> Result<TransactionStatus, ApiError> {
+        if let protocol::Request::Begin { .. } | protocol::Request::Commit { .. } | protocol::Request::Submit { .. } =
             request
             && let Some(trace) = CallerTrace::current()
         {
             let traces = &self.group.dispatcher.traces;
             self.group.read(|ledger, _| traces.lock().insert(xid, trace, |old| ledger.transaction(old).is_some()));
         }
-        let enlists = matches!(request, internal::Request::Enlist { .. });
+        let enlists = matches!(request, protocol::Request::Enlist { .. });
         match self.request(request).await {
-            // The ledger takes an aborted transaction without a tenant for that of another one.
+            // An aborted transaction may have no tenant. The ledger then refuses every tenant's call as unknown. Report the
+            // abort instead.
             Err(ApiError::Refused(Refusal::UnknownTransaction))
                 if self.tenant.is_some() && self.group.read(|ledger, _| ledger.is_unclaimed(xid)) =>
             {
@@ -351,7 +354,7 @@ impl Call<'_> {
             return Ok(());
         };
         let text = "the application was silent for longer than timeouts.hold, and another request has come for its key";
-        let abort = internal::Request::Rollback { xid, reason: Reason::new(ReasonCode::Presumed, text) };
+        let abort = protocol::Request::Rollback { xid, reason: Reason::new(ReasonCode::Presumed, text) };
         Box::pin(self.request(abort)).await.map(drop)
     }
 
@@ -385,7 +388,7 @@ impl Call<'_> {
         }
         let code = if refusal == Refusal::Fenced { ReasonCode::Fenced } else { ReasonCode::Limit };
         let reason = Reason::new(code, refusal.to_string());
-        self.request(internal::Request::Rollback { xid, reason }).await.err().unwrap_or(refusal.into())
+        self.request(protocol::Request::Rollback { xid, reason }).await.err().unwrap_or(refusal.into())
     }
 }
 

@@ -1,17 +1,20 @@
 //! The service for the cluster's versions: shows them, and upgrades the cluster.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tonic::{Request, Response, Status};
 use verdict_proto::v1::{
-    ChangeMembersRequest, ChangeMembersResponse, GetVersionRequest, NodeVersion, ResolveUnchangedRequest,
+    ChangeMembersRequest, ChangeMembersResponse, GetVersionRequest, NodeVersion, ResolveUnchangedRequest, TimeLeft,
     TransactionStatus, UpgradeRequest, UpgradeResponse, cluster_server::Cluster,
 };
 use verdict_protocol::ClusterVersion;
 use verdict_raft_log::NodeId;
 
 use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
-use crate::{PROGRAM, panics};
+use crate::panics;
+
+/// Shorter than `cluster status` waits for a node, so that one which has just died is not listed as live.
+const LIVE_PEER: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Service(pub(super) Arc<ApiContext>);
@@ -21,24 +24,7 @@ impl Cluster for Service {
     /// Any node answers this itself, also without a leader.
     async fn get_version(&self, request: Request<GetVersionRequest>) -> Result<Response<NodeVersion>, Status> {
         let allowed = self.0.admit_caller(&Credentials::of(&request), "Cluster/GetVersion").await;
-        let mut response = self.0.respond(allowed.map(|_| self.0.node_version()))?;
-        // Released programs name all fields of the message.
-        if let Some(text) = panics::describe().and_then(|text| text.parse().ok()) {
-            response.metadata_mut().insert("verdict-panic", text);
-        }
-        response.metadata_mut().insert("verdict-damaged-sections", self.0.group.files.damaged_count().into());
-        for node in self.0.peers.roster.members().into_keys() {
-            // Shorter than `cluster status` waits for a node, so that one which has just died is not listed.
-            if self.0.clocks.silent_for(node).is_some_and(|silent| silent.as_millis() <= 500) {
-                response.metadata_mut().append("verdict-live-peers", node.0.into());
-            }
-        }
-        for (name, time) in &self.0.forecast.lock().time_left {
-            if let Ok(text) = format!("{name}={}", time.as_secs()).parse() {
-                response.metadata_mut().append("verdict-seconds-left", text);
-            }
-        }
-        Ok(response)
+        self.0.respond(allowed.map(|_| self.0.node_version()))
     }
 
     async fn resolve_unchanged(
@@ -80,7 +66,7 @@ impl LeaderCall for UpgradeRequest {
                 let text = format!("the cluster stays at version {previous}: {}", obstacles.join("; "));
                 return Err(ApiError::NeedsUpgrade(text));
             }
-            if !api.group.raise_version(&api.replica, note, None).await {
+            if !api.group.raise_version(&api.replica, ClusterVersion::HIGHEST, note, None).await {
                 return Err(ApiError::Interrupted);
             }
         }
@@ -100,9 +86,12 @@ fn obstacle(node: NodeId, reply: Result<NodeVersion, String>, without: &[u64]) -
 
 impl ApiContext {
     pub(super) fn node_version(&self) -> NodeVersion {
+        let describe =
+            |(name, time): (&&str, &Duration)| TimeLeft { name: (*name).to_owned(), seconds: time.as_secs() };
+        let time_left = self.forecast.lock().time_left.iter().map(describe).collect();
         NodeVersion {
             node: self.options.node.0,
-            program: PROGRAM.to_owned(),
+            program: self.options.program.to_owned(),
             highest_version: ClusterVersion::HIGHEST.number(),
             cluster_version: self.group.read(|ledger, _| ledger.cluster().map_or(0, |_| ledger.version().number())),
             digests: self.group.digests.latest(),
@@ -116,6 +105,10 @@ impl ApiContext {
             insecure: self.options.allow_plaintext,
             certificate_ends_ms: self.readiness.certificate_ends_ms(),
             wall_ms: self.clocks.own_ms(),
+            panic: panics::describe().unwrap_or_default(),
+            damaged_sections: self.group.files.damaged_count() as u64,
+            live_peers: self.clocks.heard_within(LIVE_PEER).into_iter().map(|node| node.0).collect(),
+            time_left,
         }
     }
 }

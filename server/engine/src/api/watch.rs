@@ -9,7 +9,7 @@ use tokio::{
 };
 use tonic::{Response, Status};
 use verdict_proto::v1::{Gap, Mark, WatchEvent, WatchRequest, watch_event::Event};
-use verdict_protocol::{Role, TenantName, Transition, internal::Refusal};
+use verdict_protocol::{Refusal, Role, TenantName, Transition};
 
 use super::{
     access::Credentials,
@@ -123,7 +123,7 @@ impl Watcher {
             let mut watcher = watcher.filter(|watcher| !watcher.has_ended)?;
             match watcher.next().await {
                 Ok(event) => Some((Ok(event), Some(watcher))),
-                Err(error) => Some((Err(watcher.api.for_client(error.into_status(watcher.api.leader()))), None)),
+                Err(error) => Some((Err(error.into_status(watcher.api.leader())), None)),
             }
         }))
     }

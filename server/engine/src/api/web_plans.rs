@@ -3,10 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use verdict_proto::v1::StepReferences;
-use verdict_protocol::{
-    BranchNumber, ClusterVersion, NewBranch, PlannedStep, SagaPlan, StepKind,
-    internal::{NamedTexts, ResourceKind, StepNote},
-};
+use verdict_protocol::{BranchNumber, NamedTexts, NewBranch, PlannedStep, ResourceKind, SagaPlan, StepKind, StepNote};
 
 use super::{call::Call, error::ApiError, wire};
 use crate::web_steps::check_declared;
@@ -39,7 +36,6 @@ pub(super) fn notes(
     is_repeat: bool,
 ) -> Result<Vec<(BranchNumber, StepNote)>, ApiError> {
     let settings = api.settings();
-    let has_notes = api.group.version() >= ClusterVersion::V6;
     let mut notes = Vec::new();
     for step in &plan.steps {
         let NewBranch { number, resource, payload } = &step.branch;
@@ -55,11 +51,6 @@ pub(super) fn notes(
         }
         let (Some(service), rules) = (service, rules.ok().flatten()) else { continue };
         if !is_repeat {
-            if !has_notes && (references.is_some() || rules.as_ref().is_some_and(|rules| rules.needs_notes())) {
-                let problem =
-                    "its references or its configuration need cluster version 6: run `verdict cluster upgrade`";
-                return Err(ApiError::NeedsUpgrade(about(problem)));
-            }
             let earlier = steps_with_results(plan, step);
             let checked = match (&rules, &references) {
                 (Some(rules), _) if rules.action.is_none() && step.order.kind != StepKind::Step => {
@@ -72,7 +63,7 @@ pub(super) fn notes(
             checked.map_err(|problem| ApiError::Invalid(about(&problem)))?;
         }
         let form = rules.map(|rules| rules.form.clone());
-        notes.extend(has_notes.then_some((*number, StepNote::Submitted { form, references })));
+        notes.push((*number, StepNote::Submitted { form, references }));
     }
     Ok(notes)
 }

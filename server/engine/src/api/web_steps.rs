@@ -8,10 +8,7 @@ use verdict_proto::v1::{
     ForceRetryRequest, ListParkedRequest, ListParkedResponse, ListUndosRequest, ListUndosResponse, ParkedStep,
     ResourceProblems, TransactionStatus, WebSagaRequest, web_steps_server::WebSteps,
 };
-use verdict_protocol::{
-    BranchId, ClusterVersion, ResourceName,
-    internal::{self, KeyForm, ResourceKind, StepNotes},
-};
+use verdict_protocol::{self as protocol, BranchId, KeyForm, ResourceKind, ResourceName, StepNotes};
 
 use super::{
     Services,
@@ -103,10 +100,9 @@ impl LeaderCall for ListParkedRequest {
 fn warnings(api: &Call<'_>, name: &ResourceName) -> ResourceProblems {
     let is_web = ResourceKind::of(name, &api.settings()).is_some_and(ResourceKind::calls_web_service);
     let rules = is_web.then(|| api.group.dispatcher.directory.web_service(name)?.rules().ok()?).flatten();
-    let can_declare = api.group.version() >= ClusterVersion::V6;
     ResourceProblems {
         resource: name.to_string(),
-        searches_payloads: can_declare && rules.is_some_and(|rules| rules.form.searches_payload),
+        searches_payloads: rules.is_some_and(|rules| rules.form.searches_payload),
         undo_problem: api.group.undo_problem(name).unwrap_or_default(),
         ..ResourceProblems::default()
     }
@@ -141,8 +137,8 @@ impl Call<'_> {
         let notes = self.group.notes_to_retry(xid, force)?;
         self.record_action(format!("retried {xid}{}", if force { " by force" } else { "" })).await;
         if !notes.is_empty() {
-            self.request(internal::Request::Note { xid, notes }).await?;
+            self.request(protocol::Request::Note { xid, notes }).await?;
         }
-        self.change(xid, internal::Request::Retry { xid }).await
+        self.change(xid, protocol::Request::Retry { xid }).await
     }
 }

@@ -3,10 +3,10 @@
 use verdict_client::wire::{FromWire as _, ToWire as _};
 use verdict_proto::v1;
 use verdict_protocol::{
-    Blocker, Branch, BranchId, ClientVote, Credential, Instance, Instruction, Key, Ledger, ListedBranch, LogTime,
-    NewBranch, OpenTransaction, OperatorNote, Outcome, Recorded, Resolution, ResourceName, Rules, SessionName,
-    SessionRef, Settlement, State, Step, StepKind, Transition, Xid,
-    internal::{Coordinator, Parking, ResourceKind, StepNotes},
+    Blocker, Branch, BranchId, ClientVote, Coordinator, Credential, ErrorKind, Instance, Instruction, Key, Ledger,
+    ListedBranch, LogTime, NewBranch, OpenTransaction, OperatorNote, Outcome, Parking, Recorded, Resolution,
+    ResourceKind, ResourceName, Rules, SessionName, SessionRef, Settlement, State, Step, StepKind, StepNotes,
+    Transition, Xid,
 };
 
 use super::call::Call;
@@ -124,11 +124,14 @@ pub(crate) fn transaction_status(
                 if let Some(error) = ledger.doubt(id).filter(|_| branch.settlement == Some(Settlement::HeuristicHazard))
                 {
                     error.clone_into(&mut status.last_error);
+                    status.set_error_kind(ErrorKind::Other.to_wire());
                 }
                 if let Some(skip) = StepNotes::in_ledger(ledger, id).skip {
                     skip.name().clone_into(&mut status.last_error);
+                    status.set_error_kind(skip.error_kind().to_wire());
                 } else if let Some(parking) = Parking::of(ledger, id) {
                     (status.last_error, status.next_attempt_ms) = (crate::group::parking::describe(parking), 0);
+                    status.set_error_kind(ErrorKind::Parked.to_wire());
                 }
                 v1::BranchStatus {
                     kind: saga.map_or(StepKind::Step, |saga| saga.kind(*number)).to_wire().into(),
@@ -151,6 +154,8 @@ pub(crate) fn transaction_status(
         results: ledger.results(xid).into_iter().map(result).collect(),
         saga: saga.is_some(),
         results_dropped: ledger.has_dropped_results(xid),
+        frozen: ledger.is_frozen(xid),
+        lock_wait: String::new(),
     }
 }
 
@@ -163,7 +168,7 @@ fn frozen_note(ledger: &Ledger, xid: Xid) -> Option<v1::OperatorNote> {
     })
 }
 
-/// For which lock the transaction waited at the last reading. Java's timeout finds it by its author.
+/// For which lock the transaction waited at the last reading. The Java SDK of 0.1.5 finds it by its author.
 pub(crate) fn lock_wait_note(coordinator: &Coordinator, xid: Xid, now: LogTime) -> Option<v1::OperatorNote> {
     let why = coordinator.lock_wait(xid)?.to_owned();
     Some(v1::OperatorNote { who: "lock waits".to_owned(), why, at_ms: now.as_millis() })
@@ -228,7 +233,8 @@ fn branch_status(number: u32, branch: &Branch, blocker: Option<Blocker<'_>>, now
         vote: branch.vote.map_or(v1::Vote::Unspecified, |vote| vote.to_wire()).into(),
         reason: branch.reason.clone().map(verdict_client::wire::ToWire::to_wire),
         settlement: branch.settlement.map_or(v1::Settlement::Unspecified, |done| done.to_wire()).into(),
-        last_error: blocker.map_or("", |blocker| blocker.error).to_owned(),
+        last_error: blocker.map(|blocker| blocker.error.text.clone()).unwrap_or_default(),
+        error_kind: blocker.map_or(0, |blocker| blocker.error.kind.to_wire().into()),
         failed_attempts: blocker.map_or(0, |blocker| blocker.failed),
         next_attempt_ms: blocker.and_then(|blocker| blocker.next_attempt_at).map_or(0, |at| at.since(now)),
         ..v1::BranchStatus::default()

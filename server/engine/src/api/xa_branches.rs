@@ -5,11 +5,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 use tracing::{error, warn};
 use verdict_proto::v1::{ReportDoubtRequest, ReportDoubtResponse, xa_branches_server::XaBranches};
-use verdict_protocol::{
-    BranchId, Ledger, State,
-    internal::{self, Refusal, ResourceKind},
-    shorten,
-};
+use verdict_protocol::{self as protocol, BranchId, Ledger, Refusal, ResourceKind, State, shorten};
 
 use super::{call::Call, context::ApiContext, error::ApiError, routing::LeaderCall, wire};
 use crate::late_doubts;
@@ -57,7 +53,7 @@ impl LeaderCall for ReportDoubtRequest {
             warn!(%branch, resource = %self.resource, ?error, "a branch may have ended against the decision");
             // The leader may accept a presumption until it has applied the first entry. The second one takes that along.
             for _ in 0..2 {
-                api.request(internal::Request::Doubt { branch, error: error.clone() }).await?;
+                api.request(protocol::Request::Doubt { branch, error: error.clone() }).await?;
             }
         }
         let found = find();
@@ -65,16 +61,14 @@ impl LeaderCall for ReportDoubtRequest {
             Found::Unsettled | Found::Harmless => false,
             Found::Presumed => true,
             Found::Ended | Found::Expired => match api.find_in_history(branch.xid).await? {
-                Some(ended) => internal::may_be_presumed(&ended, &self.resource),
+                Some(ended) => protocol::may_be_presumed(&ended, &self.resource),
                 None if found == Found::Expired => return Err(Refusal::Expired.into()),
                 None => true,
             },
         };
-        if may_be_presumed && !api.group.read(|ledger, _| late_doubts::is_recorded(ledger, branch)) {
+        if may_be_presumed && !api.group.read(|ledger, _| ledger.facts().late_doubts().contains_key(&branch)) {
             error!(%branch, resource = %self.resource, ?error, "a branch that was presumed done is a hazard");
-            let note = late_doubts::note(branch);
-            let action = late_doubts::action(branch, &self.resource, &error);
-            api.request(internal::Request::Audit { note, action }).await?;
+            api.request(late_doubts::record(branch, &self.resource, &error)).await?;
         }
         Ok(ReportDoubtResponse { not_presumed: !may_be_presumed })
     }

@@ -4,7 +4,7 @@ mod trend;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use verdict_protocol::{Limit, Rules, internal::longest_key_life_ms};
+use verdict_protocol::{Limit, Rules, longest_key_life_ms};
 
 use self::trend::Trend;
 

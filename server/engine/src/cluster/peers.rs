@@ -246,14 +246,14 @@ impl Connection {
             .await
             .map_err(|status| link_error(&status))?
             .into_inner();
-        Ok(self.open_reply(reply))
+        self.open_reply(reply)
     }
 
     /// Records what the envelope tells about the peer, and returns the body.
-    fn open_reply(&self, reply: Message) -> Bytes {
-        self.versions.record(self.node, reply.highest_version);
+    fn open_reply(&self, reply: Message) -> Result<Bytes, LinkError> {
+        self.versions.admit(self.node, reply.highest_version).map_err(LinkError::Refused)?;
         self.clocks.record(self.node, reply.wall_ms);
-        reply.body
+        Ok(reply.body)
     }
 
     /// Sends a message as a frame on the shared stream.
@@ -306,7 +306,7 @@ impl Connection {
                 Err(status) => return link_error(&status),
             };
             let reply = match frame.body {
-                Some(Body::Message(message)) => Ok(self.open_reply(message)),
+                Some(Body::Message(message)) => self.open_reply(message),
                 Some(Body::Error(why)) => Err(LinkError::Refused(why)),
                 None => Err(LinkError::Refused("an empty answer".to_owned())),
             };

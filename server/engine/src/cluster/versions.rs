@@ -26,18 +26,29 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct PeerVersions(Mutex<BTreeMap<NodeId, ClusterVersion>>);
 
 impl PeerVersions {
-    pub(crate) fn record(&self, peer: NodeId, highest: u32) {
+    /// Refuses a node whose program supports no version that this one serves.
+    ///
+    /// Its messages and its replies are both dropped. Otherwise one new node among older ones could become their leader,
+    /// and would serve nobody.
+    pub(crate) fn admit(&self, peer: NodeId, highest: u32) -> Result<(), String> {
         let common = ClusterVersion::new(highest.min(ClusterVersion::HIGHEST.number()));
-        self.0.lock().insert(peer, common.unwrap_or_default());
+        let Some(common) = common.filter(|common| *common >= ClusterVersion::LOWEST_SERVED) else {
+            return Err(format!(
+                "node {peer} runs a program before 0.1.5, which cannot work together with release {}: see docs/upgrading.md",
+                env!("CARGO_PKG_VERSION")
+            ));
+        };
+        self.0.lock().insert(peer, common);
+        Ok(())
     }
 }
 
 impl GrpcPeers {
-    /// The highest version that all nodes support. A node that has sent nothing may run a program of version 4.
+    /// The highest version that all nodes support. A node that has sent nothing may run release 0.1.5.
     pub(crate) fn common_version(&self) -> ClusterVersion {
         let versions = self.versions.0.lock();
         self.nodes()
-            .map(|node| versions.get(&node).copied().unwrap_or_default())
+            .map(|node| versions.get(&node).copied().unwrap_or(ClusterVersion::LOWEST_SERVED))
             .min()
             .unwrap_or(ClusterVersion::HIGHEST)
     }
@@ -56,6 +67,7 @@ impl GrpcPeers {
                 NodeVersion::decode(body).map_err(|error| error.to_string())
             }
             Ok(_) => Err("its reply has no version".to_owned()),
+            // Release 0.1.1 lacks the call.
             Err(status) if status.code() == Code::Unimplemented => {
                 Ok(NodeVersion { node: node.0, highest_version: ClusterVersion::V4.number(), ..NodeVersion::default() })
             }

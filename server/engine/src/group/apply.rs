@@ -4,13 +4,10 @@ use std::{io, mem, sync::Arc};
 
 use bytes::Bytes;
 use verdict_protocol::{
-    DecodedSnapshot, LedgerSnapshot, LogTime, SagaRecord, Xid,
-    internal::{
-        Applied, Event, VersionedEntry, add_tables, apply_versioned, check_table, encode_response, is_table,
-        take_ended_commits,
-    },
+    Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, SagaRecord, VersionedEntry, Xid, add_tables,
+    apply_versioned, check_table, encode_response, is_table, take_ended_commits,
 };
-use verdict_raft_log::{DecodeError, Position, Section, StateMachine, internal::SectionFile};
+use verdict_raft_log::{DecodeError, Position, Section, SectionFile, StateMachine};
 
 use super::{EventBuffer, Group, GroupState, digests, tables::named_source};
 use crate::{History, commit_details, saga_details};
@@ -51,9 +48,6 @@ impl Group {
         assert!(!cfg!(madsim) || late_reads == 0, "the entry at {position} needed a block that was not read ahead");
         for (xid, results) in state.ledger.take_long_results() {
             state.long_results.insert(xid, results);
-        }
-        if state.ledger.version() != cluster_version {
-            state.version_since = position.index;
         }
         if digests::period(&state.ledger) != period {
             self.digests.request(&state.ledger);

@@ -5,10 +5,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::MutexGuard;
 use tracing::{error, warn};
 use verdict_participant::{OnePhase, Prepare, Settle};
-use verdict_protocol::{
-    Anomaly, ClusterVersion, StepContext, Xid,
-    internal::{Coordinator, Effect, Event},
-};
+use verdict_protocol::{Anomaly, CallFailure, Coordinator, Effect, Event, StepContext, Xid};
 
 use super::{Group, GroupState};
 use crate::participants::Message;
@@ -139,7 +136,7 @@ impl GroupState {
         let Event::Voted { branch, output, .. } = &event else { return event };
         match self.check_result(branch.xid, output.result.len()) {
             Ok(()) => event,
-            Err(error) => Event::PrepareFailed { branch: *branch, error },
+            Err(error) => Event::PrepareFailed { branch: *branch, error: CallFailure::other(error) },
         }
     }
 
@@ -148,8 +145,6 @@ impl GroupState {
         const SHORT: usize = 1_024;
         if bytes <= SHORT {
             Ok(())
-        } else if self.ledger.version() < ClusterVersion::V5 {
-            Err(format!("its result has {bytes} bytes, and more than {SHORT} need `verdict cluster upgrade`"))
         } else if !self.has_room(xid, self.ledger.tenant(xid), bytes, self.max_open_bytes.saturating_mul(2)) {
             Err(format!("there is no room for its result of {bytes} bytes: raise limits.open_bytes"))
         } else {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use verdict_protocol::{BranchId, Xid, internal::Command};
+use verdict_protocol::{BranchId, Command, Xid};
 
 use super::propose::Proposal;
 

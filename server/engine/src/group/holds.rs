@@ -7,10 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use verdict_client::{Caller, Role};
-use verdict_protocol::{
-    BranchId, ResourceName, Settings, TenantName, Xid,
-    internal::{holds_its_key, needs_holds},
-};
+use verdict_protocol::{BranchId, ResourceName, Settings, TenantName, Xid, holds_its_key, needs_holds};
 use verdict_raft_log::Replica;
 
 use super::{Group, hold_pace::HoldPace};

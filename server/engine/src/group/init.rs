@@ -5,8 +5,7 @@ use std::{mem, sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tracing::warn;
 use verdict_protocol::{
-    ClusterId, ClusterVersion, Limit, ProposalId, Secret, Settings, Timeouts,
-    internal::{Command, ResourceKind},
+    ClusterId, ClusterVersion, Command, Limit, ProposalId, ResourceKind, Secret, Settings, Timeouts,
 };
 use verdict_raft_log::Replica;
 
@@ -94,14 +93,9 @@ impl Group {
         let mut state = self.lock();
         if state.coordinator.leads() && state.ledger.cluster().is_none() {
             state.start_clock(&mut self.clocks.readings());
-            let version = *state.initial_version.get_or_insert(version);
-            let mut settings = settings.clone();
-            // Earlier versions have all keys in memory.
-            if version < ClusterVersion::V6 && settings.rules.max_keys == *Limit::RANGE.end() {
-                settings.rules.max_keys = verdict_protocol::Rules::default().max_keys;
-            }
+            state.initial_version.get_or_insert(version);
             // The answer is not needed. The coordinator's own proposals are numbered from 1.
-            let commands = vec![Command::InitCluster { cluster, secret, settings }];
+            let commands = vec![Command::InitCluster { cluster, secret, settings: settings.clone() }];
             state.propose(ProposalId(0), commands);
             self.proposals_added.notify_one();
         }

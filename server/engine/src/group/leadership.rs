@@ -4,26 +4,29 @@ use std::{mem, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use verdict_protocol::{Settings, internal::Event};
+use verdict_protocol::{Event, Settings};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::{Group, web_requests::WebRequests};
-use crate::participants::Streams;
+use crate::{cluster::GrpcPeers, participants::Streams};
 
 /// How often a leader with participants' streams confirms with a majority that it still leads.
 const CONFIRM_EVERY: Duration = Duration::from_secs(1);
-const RETRY_CONVERSION_AFTER: Duration = Duration::from_millis(50);
 
 /// Tells the group and the participants' streams about the leader. Never returns.
-pub(crate) async fn follow_raft(group: Arc<Group>, streams: Streams, replica: Replica, configured: Settings) {
+pub(crate) async fn follow_raft(
+    group: Arc<Group>,
+    streams: Streams,
+    replica: Replica,
+    peers: Arc<GrpcPeers>,
+    configured: Settings,
+) {
     let mut status = replica.status();
     let mut led_term: Option<u64> = None;
     loop {
         group.set_leader(status.leader);
         if status.leads() && group.needs_conversion() {
-            if !group.convert(&replica, &configured).await {
-                sleep(RETRY_CONVERSION_AFTER).await;
-            }
+            group.convert(&replica, &peers, &configured).await;
             status = replica.status();
             continue;
         }

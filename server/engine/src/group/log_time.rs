@@ -4,10 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tracing::warn;
-use verdict_protocol::{
-    LogClock, LogTime, ProposalId,
-    internal::{Command, Event},
-};
+use verdict_protocol::{Command, Event, LogClock, LogTime, ProposalId};
 
 use super::{Group, GroupState};
 

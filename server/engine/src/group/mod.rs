@@ -14,6 +14,7 @@
 //! lock, so a caller that disconnects leaves no work half done.
 
 mod apply;
+mod conversion;
 pub(crate) mod digests;
 mod effects;
 mod event_buffer;
@@ -48,11 +49,10 @@ use tokio::{
 };
 use verdict_client::Stamp;
 use verdict_protocol::{
-    BranchId, CallToken, ClusterVersion, Credential, Ledger, LogClock, LogTime, ResourceName, RestoreStage, Settlement,
-    StepResult, Xid,
-    internal::{CACHED_BLOCKS, Coordinator, CredentialCache, Reply},
+    BranchId, CACHED_BLOCKS, CallToken, ClusterVersion, Coordinator, Credential, CredentialCache, Ledger, LogClock,
+    LogTime, Reply, ResourceName, RestoreStage, Settlement, StepResult, Xid,
 };
-use verdict_raft_log::{NodeId, internal::SectionFiles};
+use verdict_raft_log::{NodeId, SectionFiles};
 
 use self::{digests::Digests, long_results::LongResults, propose::Proposal, remarks::Remarks};
 use crate::{cluster::PeerClocks, congestion::Congestion, participants::Dispatcher};
@@ -102,8 +102,8 @@ struct GroupState {
     is_broken: bool,
     /// The version with which this node has proposed to initialize the cluster.
     initial_version: Option<ClusterVersion>,
-    /// The index of the entry that set the cluster version, or an earlier one if the version came with a snapshot.
-    version_since: u64,
+    /// The node whose older program this leader has last logged.
+    blocks_conversion: Option<NodeId>,
     long_results: LongResults,
     coordinator: Coordinator,
     clock: LogClock,
@@ -133,7 +133,7 @@ struct GroupState {
     max_open_bytes: usize,
     /// Unless it is empty, new work is refused because of these nodes.
     full_disks: BTreeSet<NodeId>,
-    /// When the coordinator wants an [`Event::TimerFired`](verdict_protocol::internal::Event::TimerFired).
+    /// When the coordinator wants an [`Event::TimerFired`](verdict_protocol::Event::TimerFired).
     wake_at: Option<LogTime>,
 }
 
@@ -145,7 +145,7 @@ impl Group {
             credentials: CredentialCache::default(),
             is_broken: false,
             initial_version: None,
-            version_since: 0,
+            blocks_conversion: None,
             long_results: LongResults::default(),
             coordinator: Coordinator::new(),
             clock: LogClock::start(LogTime::default(), 0, &mut []),

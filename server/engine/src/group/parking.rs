@@ -6,15 +6,13 @@ use thiserror::Error;
 use tracing::warn;
 use verdict_participant::{ErrorReply, NotAnswered};
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, LogTime, Outcome, StepKind, Xid,
-    internal::{AtAbort, Parking, Refusal, Reply, Request, StepNote, StepNotes},
-    shorten,
+    AtAbort, BranchId, BranchNumber, ErrorKind, LogTime, Outcome, Parking, Refusal, Reply, Request, StepKind, StepNote,
+    StepNotes, Xid, shorten,
 };
 
 use super::Group;
+use crate::participants::error_kinds::with_kind;
 
-/// Begins the last error of a parked step.
-pub const PARKED: &str = "parked: ";
 /// A participant begins an error with one of these to have its step parked.
 const MARKERS: [(&str, AtAbort); 3] = [
     ("VERDICT_PARK: ", AtAbort::Wait),
@@ -22,9 +20,7 @@ const MARKERS: [(&str, AtAbort); 3] = [
     ("VERDICT_PARK_UNTIL_ABORT: ", AtAbort::RollBack),
 ];
 /// Begins the error of an undo that fails, or is parked, because of the step's action.
-pub const NEEDS_ANSWER: &str = "the undo needs the action's answer: ";
-/// The error of an attempt that has failed at this node, so that it shows nothing about the participant.
-pub(crate) const NOT_LOGGED: &str = "the leader could not append to its log";
+pub(crate) const NEEDS_ANSWER: &str = "the undo needs the action's answer: ";
 const REASON_BYTES: usize = 512;
 
 /// The cause of an error after which a step is parked.
@@ -54,7 +50,7 @@ impl Park {
 }
 
 pub(crate) fn describe(parking: &Parking) -> String {
-    format!("{PARKED}{}", parking.reason.as_deref().unwrap_or_default())
+    format!("parked: {}", parking.reason.as_deref().unwrap_or_default())
 }
 
 impl Group {
@@ -63,7 +59,9 @@ impl Group {
         let notes = note.into_iter().map(|note| (step.number, note)).collect();
         match self.request(Request::Note { xid: step.xid, notes }).await {
             Ok(Reply::Recorded) => Ok(()),
-            _ => Err(NotAnswered::unavailable(NOT_LOGGED)),
+            _ => {
+                Err(with_kind(NotAnswered::unavailable("the leader could not append to its log"), ErrorKind::NotLogged))
+            }
         }
     }
 
@@ -87,7 +85,7 @@ impl Group {
                 renewed_at: last.renewed_at,
             };
             let [is_due, is_parked] = [&parking, &last].map(|it| it.holds(&saga.transaction, step.number));
-            if state.term != term || ledger.version() < ClusterVersion::V6 || !is_due || is_parked {
+            if state.term != term || !is_due || is_parked {
                 return;
             }
             parking

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::time::Instant;
 use verdict_protocol::{
-    BranchId, Change, EndedTransaction, Key, Ledger, Outcome, Phase, ProposalId, ResourceName, Xid, internal::Command,
+    BranchId, Change, Command, EndedTransaction, Key, Ledger, Outcome, Phase, ProposalId, ResourceName, Xid,
 };
 
 use super::{Group, GroupState};

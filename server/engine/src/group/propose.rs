@@ -7,8 +7,8 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, error};
 use verdict_protocol::{
-    ClusterVersion, LogTime, ProposalId, Remark, SettledItem, Xid,
-    internal::{Answer, Command, Entry, Event, VersionedEntry, decode_response},
+    Answer, ClusterVersion, Command, Entry, Event, LogTime, ProposalId, Remark, SettledItem, VersionedEntry, Xid,
+    decode_response,
 };
 use verdict_raft_log::{Applied, ProposeError, Replica};
 

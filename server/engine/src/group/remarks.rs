@@ -3,16 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use verdict_protocol::{
-    BranchId, BranchNumber, Change, ClusterVersion, Ledger, LogTime, Remark, SagaRecord, StepCall, Xid,
-    internal::{Command, Coordinator, Event, ResourceKind},
-    shorten,
+    BranchId, BranchNumber, CallFailure, Change, Command, Coordinator, ErrorKind, Event, Ledger, LogTime, Remark,
+    ResourceKind, SagaRecord, StepCall, Xid, shorten,
 };
 
-use super::{
-    Group,
-    parking::{NEEDS_ANSWER, NOT_LOGGED},
-};
-use crate::STILL_RUNNING;
+use super::Group;
 
 /// Above this size, remarks that only inform people are dropped. They share an entry with its commands.
 const MAX_PENDING_BYTES: usize = 1 << 20;
@@ -37,6 +32,8 @@ struct Running {
     has_failed: bool,
     counting: Counting,
     call: StepCall,
+    /// Of the call's last error.
+    error_kind: ErrorKind,
 }
 
 /// What counts as a further attempt.
@@ -78,7 +75,7 @@ impl Remarks {
             }
             return;
         }
-        let Some(saga) = ledger.saga_record(branch.xid).filter(|_| ledger.version() >= ClusterVersion::V5) else {
+        let Some(saga) = ledger.saga_record(branch.xid) else {
             return;
         };
         // An earlier leader may have begun the call.
@@ -89,7 +86,10 @@ impl Remarks {
         let kind = step.and_then(|step| ResourceKind::of(&step.resource, ledger.settings()));
         let counting =
             if kind.is_some_and(ResourceKind::calls_web_service) { Counting::FirstRequest } else { Counting::Messages };
-        if let Some(unanswered) = self.running.insert(branch, Running { settles, has_failed: false, counting, call }) {
+        if let Some(unanswered) = self
+            .running
+            .insert(branch, Running { settles, has_failed: false, counting, call, error_kind: ErrorKind::Other })
+        {
             self.push(branch.xid, unanswered.remark(branch.number));
         }
     }
@@ -105,10 +105,16 @@ impl Remarks {
     /// Replaces a failure of the log by the step's own last error, which operators need to see.
     pub(super) fn record_event(&mut self, event: &mut Event, now: LogTime) {
         if let Event::PrepareFailed { branch, error } | Event::OutcomeNotDelivered { branch, error } = event
-            && error.trim_start_matches(NEEDS_ANSWER) == NOT_LOGGED
+            && error.kind == ErrorKind::NotLogged
         {
-            let own = self.running.get(branch).map(|it| it.call.last_error.to_string()).filter(|it| !it.is_empty());
-            *error = own.unwrap_or_else(|| format!("{STILL_RUNNING}: it waits for the cluster's log"));
+            let own = self.running.get(branch).filter(|running| !running.call.last_error.is_empty());
+            *error = match own {
+                Some(running) => CallFailure { kind: running.error_kind, text: running.call.last_error.to_string() },
+                None => CallFailure {
+                    kind: ErrorKind::StillRunning,
+                    text: "still running: it waits for the cluster's log".to_owned(),
+                },
+            };
             return;
         }
         let event = &*event;
@@ -130,7 +136,8 @@ impl Remarks {
             _ if is_late => return,
             Some(error) => {
                 let is_recorded = running.has_failed && running.counting != Counting::Messages;
-                (running.has_failed, running.call.last_error) = (true, shorten(error, MAX_ERROR_BYTES).into());
+                (running.has_failed, running.call.last_error) = (true, shorten(&error.text, MAX_ERROR_BYTES).into());
+                running.error_kind = error.kind;
                 // A step may fail for days.
                 if is_recorded || !running.call.attempts.is_power_of_two() {
                     return;

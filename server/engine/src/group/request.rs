@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use tokio::{sync::oneshot, time::Instant};
-use verdict_protocol::{
-    CallToken, Remark, ResourceName, State, TenantName, Xid,
-    internal::{Event, Reply, Request, bytes_beside},
-};
+use verdict_protocol::{CallToken, Event, Remark, Reply, Request, ResourceName, State, TenantName, Xid, bytes_beside};
 
 use super::{Group, GroupState};
 

@@ -17,10 +17,9 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, warn};
 use verdict_protocol::{
-    Ledger, ProposalId,
-    internal::{Command, Coordinator, Prefetch, Source, Unloading, finish_reads, has_expired_tables},
+    Command, Coordinator, Ledger, Prefetch, ProposalId, Source, Unloading, finish_reads, has_expired_tables,
 };
-use verdict_raft_log::{Replica, internal::SectionFile, spawn_blocking};
+use verdict_raft_log::{Replica, SectionFile, spawn_blocking};
 
 use super::{Group, GroupState};
 

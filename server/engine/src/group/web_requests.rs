@@ -14,9 +14,8 @@ use tracing::warn;
 use verdict_participant::NotAnswered;
 use verdict_proto::v1::UndoRequest;
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, LogTime, Phase, Reason, ResourceName, Xid,
-    internal::{Parking, Skip, StepNote, StepNotes, callable_since},
-    shorten,
+    BranchId, BranchNumber, ClusterVersion, LogTime, Parking, Phase, Reason, ResourceName, Skip, StepNote, StepNotes,
+    Xid, callable_since, shorten,
 };
 
 use super::{Group, GroupState};
@@ -213,14 +212,13 @@ impl Group {
             if StepNotes::of(&saga, step.number).skip.is_some() {
                 return Ok(true);
             }
-            let has_notes = state.ledger.version() >= ClusterVersion::V6;
             let only_reads = state.ledger.version() >= ClusterVersion::V9
                 && rules.action.as_ref().is_some_and(|action| action.target.method.is_safe());
             let sent = state.sent(step, term)?;
             let is_done = saga.transaction.branches.get(&step.number).is_some_and(|branch| branch.vote.is_some())
                 || sent.answer.is_some();
             let skip = match &rules.undo {
-                _ if sent.actions == 0 && !is_done && rules.action.is_some() && has_notes => Skip::NeverSent,
+                _ if sent.actions == 0 && !is_done && rules.action.is_some() => Skip::NeverSent,
                 None if only_reads => Skip::OnlyRead,
                 None if is_done => Skip::NoUndo,
                 None => Skip::MayHaveHappened,
@@ -228,20 +226,16 @@ impl Group {
                 Some(_) => return Ok(false),
             };
             sent.is_skipped = true;
-            has_notes.then_some(StepNote::Skipped(skip))
+            StepNote::Skipped(skip)
         };
-        self.log_note(step, skip).await.map(|()| true)
+        self.log_note(step, Some(skip)).await.map(|()| true)
     }
 
     /// For the step of a participant, which would otherwise be shown as undone.
     pub(crate) async fn log_missing_undo(self: &Arc<Self>, step: BranchId) -> Result<(), NotAnswered> {
         let skip = self.read(|ledger, _| {
             let has_voted = ledger.transaction(step.xid)?.branches.get(&step.number)?.vote.is_some();
-            (ledger.version() >= ClusterVersion::V6).then_some(if has_voted {
-                Skip::NoUndo
-            } else {
-                Skip::MayHaveHappened
-            })
+            Some(if has_voted { Skip::NoUndo } else { Skip::MayHaveHappened })
         });
         let Some(skip) = skip else { return Ok(()) };
         self.log_note(step, Some(StepNote::Skipped(skip))).await

@@ -20,10 +20,7 @@ use tokio::{
 };
 use verdict_client::wire::CallerTrace;
 use verdict_participant::NotAnswered;
-use verdict_protocol::{
-    BranchId,
-    internal::{Coordinator, Event},
-};
+use verdict_protocol::{BranchId, Coordinator, Event};
 
 use super::{
     connection::Connection,
@@ -36,9 +33,6 @@ use crate::{
     group::{Group, parking::Park},
     panics::catch_in_driver,
 };
-
-/// Begins the last error of a step or an undo that has had no reply yet from a participant that is alive.
-pub const STILL_RUNNING: &str = "still running";
 
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// The pause before the first copy: what a lost message costs.
@@ -93,7 +87,7 @@ impl Call {
             let participant = match group.dispatcher.participant(resource) {
                 Ok(participant) => participant,
                 Err(error) => {
-                    return group.report(stamp.term, |leads| leads.map(|_| message.failure(Failure::Unreached(error))));
+                    return group.report(stamp.term, |leads| leads.map(|_| message.failure(Failure::unreached(error))));
                 }
             };
             if matches!(message, Message::Settle { is_step: true, .. })
@@ -127,7 +121,7 @@ impl Call {
             return settle_without_request(group, message).await;
         }
         let (step, _, stamp) = message.head();
-        Some(message.failure(Failure::Unreached(group.keep_parked(step, stamp.term).await?)))
+        Some(message.failure(Failure::unreached(group.keep_parked(step, stamp.term).await?)))
     }
 
     /// Returns a request that this call cannot answer.
@@ -178,7 +172,7 @@ impl Call {
             // The scheduler has a budget for attempts. Further copies would make a busy participant slower.
             if self.next_copy <= wake && self.may_send(wake) && (wake == start || !self.participant.contact.is_busy()) {
                 self.send(
-                    self.group.dispatcher.directory.connection(&self.participant).map_err(Failure::Unreached)?,
+                    self.group.dispatcher.directory.connection(&self.participant).map_err(Failure::unreached)?,
                     wake,
                 );
             }
@@ -204,7 +198,7 @@ impl Call {
         let waited = Duration::from_millis(verdict_client::wire::millis(end - self.began));
         if error.is_none() && self.message.is_step() && self.participant.contact.has_replied_lately() {
             return Err(Failure::StillRunning(format!(
-                "{STILL_RUNNING}: no {} within {waited:?}",
+                "still running: no {} within {waited:?}",
                 self.message.expected()
             )));
         }

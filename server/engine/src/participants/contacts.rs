@@ -7,9 +7,10 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use verdict_client::{NotAnswered, with_causes};
 use verdict_participant::ErrorReply;
-use verdict_protocol::{ResourceName, shorten};
+use verdict_protocol::{CallFailure, ErrorKind, ResourceName, shorten};
 
-use crate::{congestion::Congestion, group::parking::NOT_LOGGED};
+use super::error_kinds::kind_of;
+use crate::congestion::Congestion;
 
 /// A participant counts as lost when a call fails and none has succeeded for this long.
 const LOST_AFTER: Duration = Duration::from_secs(2);
@@ -26,10 +27,22 @@ const MAX_ERROR_BYTES: usize = 1_000;
 #[derive(Debug)]
 pub(super) enum Failure {
     /// The participant is alive, and replied with this error.
-    Replied(String),
-    Unreached(String),
+    Replied(CallFailure),
+    Unreached(CallFailure),
     /// The participant is alive, and has not replied to a step or an undo yet.
     StillRunning(String),
+}
+
+impl Failure {
+    pub(super) fn unreached(text: String) -> Self {
+        Self::Unreached(CallFailure::other(text))
+    }
+
+    pub(super) fn of(error: &NotAnswered) -> Self {
+        let text = shorten(&verdict_protocol::without_url_secrets(&with_causes(error)), MAX_ERROR_BYTES).into_owned();
+        let failure = CallFailure { kind: kind_of(error), text };
+        if ErrorReply::is_cause_of(error) { Self::Replied(failure) } else { Self::Unreached(failure) }
+    }
 }
 
 #[derive(Debug)]
@@ -49,7 +62,7 @@ struct ContactState {
     succeeded_at: Option<Instant>,
     probed_at: Option<Instant>,
     /// The error with which the participant was lost.
-    lost: Option<String>,
+    lost: Option<CallFailure>,
 }
 
 impl Contact {
@@ -95,11 +108,7 @@ impl Contact {
 
     /// Records the result of a message. `began` is the start of its call; none for a probe.
     pub(super) fn record<T>(&self, reply: Result<T, NotAnswered>, began: Option<Instant>) -> Result<T, Failure> {
-        let result = reply.map_err(|error| {
-            let text =
-                shorten(&verdict_protocol::without_url_secrets(&with_causes(&error)), MAX_ERROR_BYTES).into_owned();
-            if ErrorReply::is_cause_of(&error) { Failure::Replied(text) } else { Failure::Unreached(text) }
-        });
+        let result = reply.map_err(|error| Failure::of(&error));
         match &result {
             Ok(_) => self.record_reply(began),
             Err(Failure::Replied(_)) if began.is_none() => self.record_reply(None),
@@ -107,15 +116,15 @@ impl Contact {
                 self.state.lock().replied_at = Some(Instant::now());
                 self.record_failure(error);
             }
-            Err(Failure::Unreached(error)) if error.ends_with(NOT_LOGGED) => {}
-            Err(Failure::Unreached(error) | Failure::StillRunning(error)) => self.record_failure(error),
+            Err(Failure::Unreached(CallFailure { kind: ErrorKind::NotLogged, .. }) | Failure::StillRunning(_)) => {}
+            Err(Failure::Unreached(error)) => self.record_failure(error),
         }
         result
     }
 
     /// `expected` names the reply that did not come.
     pub(super) fn record_timeout(&self, expected: &str, waited: Duration) -> Failure {
-        let error = format!("no {expected} within {waited:?}");
+        let error = CallFailure::other(format!("no {expected} within {waited:?}"));
         self.record_failure(&error);
         Failure::Unreached(error)
     }
@@ -126,7 +135,7 @@ impl Contact {
     }
 
     /// Whether the participant replies, or the error with which it was lost. None before the first reply or loss.
-    pub(super) fn status(&self) -> Option<Result<(), String>> {
+    pub(super) fn status(&self) -> Option<Result<(), CallFailure>> {
         let state = self.state.lock();
         state.lost.clone().map(Err).or(state.replied_at.map(|_| Ok(())))
     }
@@ -150,13 +159,13 @@ impl Contact {
         }
     }
 
-    fn record_failure(&self, error: &str) {
+    fn record_failure(&self, error: &CallFailure) {
         let mut state = self.state.lock();
         let only_fails = state.succeeded_at.is_none_or(|at| at.elapsed() > LOST_AFTER);
-        let is_newly_lost = only_fails && state.lost.replace(error.to_owned()).is_none();
+        let is_newly_lost = only_fails && state.lost.replace(error.clone()).is_none();
         drop(state);
         if is_newly_lost {
-            warn!(error, "lost participant {}: no call succeeds, will retry", self.resource);
+            warn!(error = error.text, "lost participant {}: no call succeeds, will retry", self.resource);
         }
     }
 }

@@ -9,10 +9,7 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use verdict_participant::ResourceManager;
-use verdict_protocol::{
-    ResourceName,
-    internal::{Endpoint, ResourceKind},
-};
+use verdict_protocol::{Endpoint, ResourceKind, ResourceName};
 
 use super::{
     connection::Connection,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
-use verdict_protocol::{ResourceName, internal::Event};
+use verdict_protocol::{CallFailure, Event, ResourceName};
 
 use super::{
     call::{Call, IdleCalls},
@@ -53,11 +53,14 @@ impl Dispatcher {
     }
 
     /// Whether a participant replies, or its last error. None if it was not called yet.
-    pub(crate) fn contact_status(&self, resource: &ResourceName) -> Option<Result<(), String>> {
+    pub(crate) fn contact_status(&self, resource: &ResourceName) -> Option<Result<(), CallFailure>> {
         let participant = self.directory.get(resource)?;
         match self.directory.manager(&participant) {
-            Ok(_) => participant.contact.status().map(|status| status.and(self.directory.check_attached(&participant))),
-            Err(problem) => Some(Err(problem)),
+            Ok(_) => participant
+                .contact
+                .status()
+                .map(|status| status.and(self.directory.check_attached(&participant).map_err(CallFailure::other))),
+            Err(problem) => Some(Err(CallFailure::other(problem))),
         }
     }
 

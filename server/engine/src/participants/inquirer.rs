@@ -14,8 +14,7 @@ use verdict_participant::{
     xa::{BranchName, XaDatabase},
 };
 use verdict_protocol::{
-    self as protocol, BranchId, Outcome, Phase, ResourceName, Settlement, State, Xid,
-    internal::{Command, Reply, Request},
+    self as protocol, BranchId, Command, Outcome, Phase, Reply, Request, ResourceName, Settlement, State, Xid,
 };
 use verdict_raft_log::Replica;
 
@@ -128,7 +127,7 @@ impl LocalInquirer {
         self.group.read(|ledger, _| must_wait(ledger, &self.resource, found.as_ref(), branch))
     }
 
-    async fn prefetch(&self, xid: Xid) -> Result<protocol::internal::Prefetch, InquiryError> {
+    async fn prefetch(&self, xid: Xid) -> Result<protocol::Prefetch, InquiryError> {
         let blocks = self.group.prefetch(|prefetch, ledger| prefetch.add(ledger, Some(xid), None)).await;
         blocks.map_err(|error| InquiryError::Refused(error.to_string()))
     }

@@ -3,7 +3,9 @@
 use std::{error::Error as _, sync::Arc, time::Duration};
 
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Stamp, Voted};
-use verdict_protocol::{BranchId, Conclusion, Outcome, Recorded, ResourceName, Settlement, Vote, internal::Event};
+use verdict_protocol::{
+    BranchId, CallFailure, Conclusion, ErrorKind, Event, Outcome, Recorded, ResourceName, Settlement, Vote,
+};
 
 use super::{contacts::Failure, streams::Interrupted};
 use crate::group::Group;
@@ -91,7 +93,11 @@ impl Message {
         let branch = self.head().0;
         let follows_decision = self.follows_decision();
         match failure {
-            Failure::StillRunning(error) => Event::StillRunning { branch, follows_decision, error },
+            Failure::StillRunning(text) => Event::StillRunning {
+                branch,
+                follows_decision,
+                error: CallFailure { kind: ErrorKind::StillRunning, text },
+            },
             Failure::Unreached(error) | Failure::Replied(error) if follows_decision => {
                 Event::OutcomeNotDelivered { branch, error }
             }
@@ -158,7 +164,8 @@ fn settled_step(branch: BranchId, conclusion: Conclusion, is_by_hand: bool) -> E
         (Conclusion::Committed(_), true) => Event::Acknowledged { branch, settlement: Settlement::HeuristicMixed },
         (Conclusion::Fenced(reason), false) => {
             let why = reason.map_or_else(|| "no reason given".to_owned(), |reason| reason.text);
-            let error = format!("it refused a retriable step, which must succeed in the end: {why}");
+            let error =
+                CallFailure::other(format!("it refused a retriable step, which must succeed in the end: {why}"));
             Event::OutcomeNotDelivered { branch, error }
         }
     }

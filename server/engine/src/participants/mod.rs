@@ -16,6 +16,7 @@ mod connection;
 mod contacts;
 mod directory;
 mod dispatcher;
+pub(crate) mod error_kinds;
 mod inquirer;
 mod message;
 mod request_slots;
@@ -25,6 +26,7 @@ mod web;
 mod web_attempts;
 mod xa;
 
+pub use self::web::{WebReply, WebService, WebStep};
 pub(crate) use self::{
     agents::{Agents, Checked, FOREIGN_BRANCHES, MAX_BRANCHES, SweepResult, SweepResults, must_wait, waits},
     directory::Directory,
@@ -34,8 +36,4 @@ pub(crate) use self::{
         AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, QUIET_AFTER, Streams, Violation,
     },
     xa::XaSweeps,
-};
-pub use self::{
-    call::STILL_RUNNING,
-    web::{WebReply, WebService, WebStep},
 };

@@ -12,13 +12,13 @@ use std::{
 use bytes::Bytes;
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, Conclusion, Outcome, Reason, ReasonCode, Settlement, StepOutput,
-    StepResult,
-    internal::{Event, NEVER_SENT, Request, StepNote, StepNotes, name_refusal},
+    BranchId, BranchNumber, Conclusion, ErrorKind, Event, NEVER_SENT, Outcome, Reason, ReasonCode, Request, Settlement,
+    StepNote, StepNotes, StepOutput, StepResult, name_refusal,
 };
 
 use super::{
     contacts::Failure,
+    error_kinds::with_kind,
     message::Message,
     web_attempts::{attempt_within_bounds, reason_to_give_up},
 };
@@ -140,7 +140,7 @@ pub(super) async fn settle_without_request(group: &Arc<Group>, message: &Message
     let rules = service.rules().ok()?.filter(|_| outcome.value() == Outcome::Aborted)?;
     match group.skip_undo(request.branch, request.stamp.term, &rules).await {
         Ok(skips) => skips.then_some(Event::Acknowledged { branch: request.branch, settlement: Settlement::Done }),
-        Err(error) => Some(message.failure(Failure::Unreached(error.to_string()))),
+        Err(error) => Some(message.failure(Failure::of(&error))),
     }
 }
 
@@ -165,6 +165,7 @@ fn explain_repeat(mut error: NotAnswered) -> NotAnswered {
         && let NotAnswered::Unavailable { what, .. } = &mut error
     {
         what.insert_str(0, NEEDS_ANSWER);
+        return with_kind(error, ErrorKind::NeedsAnswer);
     }
     error
 }
@@ -199,7 +200,7 @@ impl ResourceManager for WebParticipant {
                 if let Some(problem) = undo_problem {
                     group.record_undo_problem(branch, &resource, &problem);
                 }
-                if !headers.is_empty() && group.version() >= ClusterVersion::V6 {
+                if !headers.is_empty() {
                     group.log_note(branch, Some(StepNote::Headers(headers))).await?;
                 }
                 Ok(Voted { output: StepOutput { result, no_confirm: true }, ..Voted::PREPARED })

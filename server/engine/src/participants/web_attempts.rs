@@ -5,8 +5,8 @@ use std::{mem, sync::Arc};
 use verdict_client::{wire::millis, with_causes};
 use verdict_participant::{ErrorReply, NotAnswered};
 use verdict_protocol::{
-    ClusterVersion, Reason, ReasonCode, ResourceName, SagaRecord, StepKind, format_duration,
-    internal::{AtAbort, StepNote, StepNotes, callable_since},
+    AtAbort, Reason, ReasonCode, ResourceName, SagaRecord, StepKind, StepNote, StepNotes, callable_since,
+    format_duration,
 };
 
 use super::web::{WebService, WebStep};
@@ -33,8 +33,7 @@ pub(super) async fn attempt_within_bounds(
     let saga = with_logged_form(sending, rules.as_ref()).await?;
     let notes = StepNotes::of(&saga, number);
     let parking = notes.parking.cloned().unwrap_or_default();
-    let can_park = sending.group.version() >= ClusterVersion::V6;
-    let bounds = rules.as_ref().filter(|_| can_park).map_or(Bounds::NONE, |rules| rules.bounds);
+    let bounds = rules.as_ref().map_or(Bounds::NONE, |rules| rules.bounds);
     let since = callable_since(&saga, number, sending.is_undo);
     let lifetime = millis(bounds.key_lifetime);
     let key_expires_at = since.map(|since| since.max(parking.renewed_at).plus(lifetime));
@@ -74,7 +73,7 @@ pub(super) async fn attempt_within_bounds(
         let error = match heard {
             Ok(Heard::Final(answer)) => return Ok(answer),
             Ok(Heard::Doubtful(reason, doubt)) => {
-                let Some(why) = why_in_doubt(doubt, sent).filter(|_| can_park) else {
+                let Some(why) = why_in_doubt(doubt, sent) else {
                     return Ok(Answer::Refused(reason));
                 };
                 sent.doubted_refusals += 1;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
-use verdict_protocol::{BranchId, Conclusion, ReasonCode, ResourceName, Settlement, internal::ResourceKind};
+use verdict_protocol::{BranchId, Conclusion, ReasonCode, ResourceKind, ResourceName, Settlement};
 use verdict_raft_log::Replica;
 
 use super::{Streams, SweepResults, agents::new_sweep, inquirer::LocalInquirer};

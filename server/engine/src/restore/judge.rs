@@ -1,8 +1,7 @@
 //! What follows for a frozen transaction from the backup and from what its resources hold.
 
 use verdict_protocol::{
-    Branch, BranchNumber, ClusterVersion, Ledger, OpenTransaction, Outcome, Phase, Saga, StepKind, Vote, Xid,
-    internal::ResourceKind,
+    Branch, BranchNumber, Ledger, OpenTransaction, Outcome, Phase, ResourceKind, Saga, StepKind, Vote, Xid,
 };
 
 use super::{
@@ -29,13 +28,20 @@ pub(crate) struct Loss {
 
 const COMMIT: Action = Action::Thaw(Outcome::Committed);
 const ABORT: Action = Action::Thaw(Outcome::Aborted);
-const MIXED: &str = "a branch has committed and another has not: repair the data";
-const UNREAD: &str = "a resource cannot tell what it has done";
-/// The problem of a transaction whose list is lost, and whose branches show no outcome.
-pub const NO_TRACE: &str = "another branch may have committed without a trace: look at the data";
+const MIXED: Problem = Problem::Other("a branch has committed and another has not: repair the data");
+const UNREAD: Problem = Problem::Other("a resource cannot tell what it has done");
 
-/// The error says why a person has to look.
-type Judgement = Result<Action, &'static str>;
+/// Why a person has to look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Problem {
+    /// The list of branches is lost, and the branches show no outcome.
+    #[error("another branch may have committed without a trace: look at the data")]
+    NoTrace,
+    #[error("{0}")]
+    Other(&'static str),
+}
+
+type Judgement = Result<Action, Problem>;
 
 /// Unless the loss is accepted, it contradicts nothing that the lost cluster may have told a client.
 pub(crate) fn judge(ledger: &Ledger, xid: Xid, held: &Holdings, loss: Loss) -> Judgement {
@@ -76,7 +82,7 @@ struct Case<'a> {
 
 impl Case<'_> {
     fn lossy(&self, action: Action) -> Judgement {
-        if self.loss.is_accepted { Ok(action) } else { Err("--accept-loss settles it") }
+        if self.loss.is_accepted { Ok(action) } else { Err(Problem::Other("--accept-loss settles it")) }
     }
 
     fn any(&self, open: &OpenTransaction, is_meant: impl Fn(BranchNumber, &Branch, Holding) -> bool) -> bool {
@@ -98,7 +104,7 @@ impl Case<'_> {
             (false, true) => Ok(ABORT),
             _ if self.held.has(Unknown) => Err(UNREAD),
             _ if lacks_vote => self.lossy(ABORT),
-            _ => Err("no branch has committed: look at what the client was told"),
+            _ => Err(Problem::Other("no branch has committed: look at what the client was told")),
         }
     }
 
@@ -114,19 +120,23 @@ impl Case<'_> {
         let trusts_keys = self.loss.is_accepted && decided.is_some();
         if self.any(open, |number, step, held| is_blind(number, step, held) && !(trusts_keys && is_web(step))) {
             return Err(match decided {
-                Some(Outcome::Committed) => "it is COMMITTED, and a resource cannot tell whether its step was done",
-                Some(Outcome::Aborted) => "it is ABORTED, and a resource cannot tell whether its step was undone",
+                Some(Outcome::Committed) => {
+                    Problem::Other("it is COMMITTED, and a resource cannot tell whether its step was done")
+                }
+                Some(Outcome::Aborted) => {
+                    Problem::Other("it is ABORTED, and a resource cannot tell whether its step was undone")
+                }
                 None => return self.of_blind_saga(),
             });
         }
         let is_undone = |held| matches!(held, Refused | RolledBack | Undone);
         let commit = if self.any(open, |_, step, held| step.awaits_settling() && is_undone(held)) {
-            Err("a step was finished by hand: name it in `verdict tx thaw --finished`")
+            Err(Problem::Other("a step was finished by hand: name it in `verdict tx thaw --finished`"))
         } else if self.any(open, |number, _, held| !votes(number) && held != Committed)
             && self.any(open, |number, step, _| votes(number) && step.vote.is_none())
             && !matches!(open.phase, Phase::Decided { .. })
         {
-            Err("a retriable step is unsent, and would lack the results that came after the backup")
+            Err(Problem::Other("a retriable step is unsent, and would lack the results that came after the backup"))
         } else {
             Ok(COMMIT)
         };
@@ -134,14 +144,13 @@ impl Case<'_> {
         let has_work = self.any(open, |number, step, held| {
             votes(number) && step.vote.is_none() && !matches!(held, Done | Prepared | ReadOnly)
         });
-        let can_continue = self.ledger.version() >= ClusterVersion::V6;
         match (&open.phase, self.held.has(Committed)) {
             (Phase::Decided { outcome: Outcome::Aborted, .. }, _) => Ok(ABORT),
             (Phase::Decided { .. }, _) => commit,
             (_, true) if has_failed => Err(MIXED),
             _ if has_failed => Ok(ABORT),
             // Only the pivot can have decided, and it answers as before.
-            (Phase::Delegated { .. }, _) if can_continue => Ok(Action::Continue),
+            (Phase::Delegated { .. }, _) => Ok(Action::Continue),
             (_, true) => commit,
             _ if self.any(open, |number, _, held| held == Begun && saga.kind(number) != StepKind::Step) => Err(UNREAD),
             // What has begun may be the step's undo.
@@ -149,8 +158,7 @@ impl Case<'_> {
             _ if !has_work && commit.is_ok() => self.lossy(COMMIT),
             // Going on would undo what the lost cluster has most likely committed.
             _ if !has_work && is_overdue(self.ledger, self.xid) => commit,
-            _ if can_continue => self.lossy(Action::Continue),
-            _ => Err("it is unfinished, and can go on after `verdict cluster upgrade`"),
+            _ => self.lossy(Action::Continue),
         }
     }
 
@@ -158,14 +166,14 @@ impl Case<'_> {
     fn of_blind_saga(&self) -> Judgement {
         match waits_until(self.ledger, self.xid, self.held) {
             _ if is_overdue(self.ledger, self.xid) => {
-                Err("its time limit has passed, and a resource cannot tell what it has done")
+                Err(Problem::Other("its time limit has passed, and a resource cannot tell what it has done"))
             }
             None => Err(UNREAD),
-            Some(end) if end <= self.ledger.frozen_before() => {
-                Err("it waited, and its timer or a time limit may have ended before the cluster was lost")
-            }
+            Some(end) if end <= self.ledger.frozen_before() => Err(Problem::Other(
+                "it waited, and its timer or a time limit may have ended before the cluster was lost",
+            )),
             Some(_) if self.loss.is_short => self.lossy(Action::Continue),
-            Some(_) => Err("it waited, and may have received a signal or a cancel since the backup"),
+            Some(_) => Err(Problem::Other("it waited, and may have received a signal or a cancel since the backup")),
         }
     }
 
@@ -183,22 +191,24 @@ impl Case<'_> {
         match (held.has(Committed) || thawed == Some(Outcome::Committed), has_failed) {
             (true, true) => Err(MIXED),
             _ if held.ambiguous().is_some() => {
-                Err("resources share a table: name each branch's own in `verdict tx thaw --branch`")
+                Err(Problem::Other("resources share a table: name each branch's own in `verdict tx thaw --branch`"))
             }
             (true, _) if is_two_phase && thawed.is_none() => self.lossy(COMMIT),
-            (true, _) => Err("it has committed, and its plan is lost: do the steps that are missing"),
+            (true, _) => Err(Problem::Other("it has committed, and its plan is lost: do the steps that are missing")),
             (_, true) if is_two_phase => Ok(ABORT),
             (_, true)
                 if self.ledger.settings().resources.values().any(|it| ResourceKind::parse(it).calls_web_service()) =>
             {
-                Err("it was aborted, and its lost plan may have steps at web services: undo those by hand")
+                Err(Problem::Other(
+                    "it was aborted, and its lost plan may have steps at web services: undo those by hand",
+                ))
             }
             (_, true) if held.standing().count() <= 1 => Ok(ABORT),
-            (_, true) => Err("it was aborted, and the order of its undos is lost"),
+            (_, true) => Err(Problem::Other("it was aborted, and the order of its undos is lost")),
             _ if held.has(Done) || held.has(Begun) => {
-                Err("its plan is lost: do the steps that are missing, or abort it")
+                Err(Problem::Other("its plan is lost: do the steps that are missing, or abort it"))
             }
-            _ => Err(NO_TRACE),
+            _ => Err(Problem::NoTrace),
         }
     }
 }
@@ -206,9 +216,8 @@ impl Case<'_> {
 #[cfg(test)]
 mod tests {
     use verdict_protocol::{
-        BranchId, ClusterId, ListedBranch, LogTime, NewBranch, PlannedStep, ResourceName, SagaPlan, Secret, Settings,
-        StepOrder,
-        internal::{Command, Entry, VersionedEntry, apply_versioned},
+        BranchId, ClusterId, ClusterVersion, Command, Entry, ListedBranch, LogTime, NewBranch, PlannedStep,
+        ResourceName, SagaPlan, Secret, Settings, StepOrder, VersionedEntry, apply_versioned,
     };
 
     use super::*;
@@ -250,7 +259,7 @@ mod tests {
             output: Default::default(),
         }));
         let mut ledger = Ledger::new();
-        apply_versioned(&mut ledger, 1, &VersionedEntry::new(ClusterVersion::V6, Entry { at: AT, commands }));
+        apply_versioned(&mut ledger, 1, &VersionedEntry::new(ClusterVersion::HIGHEST, Entry { at: AT, commands }));
         let held = Holdings((1..).zip(held).map(|(number, it)| ((number, resource()), *it)).collect());
         [false, true].map(|is_accepted| judge(&ledger, xid, &held, Loss { is_accepted, is_short: true }).ok())
     }

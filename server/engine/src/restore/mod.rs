@@ -6,7 +6,6 @@
 //!   judge   says what follows from the holdings
 //! ```
 
-mod backup_end;
 mod holdings;
 mod judge;
 mod scan;
@@ -14,10 +13,9 @@ mod survey;
 mod tables;
 mod waiting;
 
-pub use self::{backup_end::BackupEnd, judge::NO_TRACE};
 pub(crate) use self::{
     holdings::{Holding, Holdings},
-    judge::{Action, Loss, is_overdue, judge, missing_steps, shows_abort},
+    judge::{Action, Loss, Problem, is_overdue, judge, missing_steps, shows_abort},
     scan::Scan,
     survey::Survey,
 };

@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 use verdict_participant::records::{PAGE_RECORDS, Page, Query};
-use verdict_protocol::{BranchId, ResourceName, Xid, internal::thawed_transactions};
+use verdict_protocol::{BranchId, ResourceName, Xid, thawed_transactions};
 
 use super::{Holding, Holdings, Survey};
 use crate::group::Group;

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use verdict_client::{Stamp, with_causes};
 use verdict_participant::{NotAnswered, Settle, records::Page, xa::XaOutcome};
-use verdict_protocol::{BranchId, ResourceName, Xid, internal::ResourceKind};
+use verdict_protocol::{BranchId, ResourceKind, ResourceName, Xid};
 
 use super::{
     Holding, Holdings,

@@ -1,9 +1,6 @@
 //! Sagas that the backup shows as waiting for a signal or a timer. Until that wait ended, the lost cluster called nothing.
 
-use verdict_protocol::{
-    Ledger, LogTime, Phase, Xid,
-    internal::{ResourceKind, timer_delay_ms},
-};
+use verdict_protocol::{Ledger, LogTime, Phase, ResourceKind, Xid, timer_delay_ms};
 
 use super::{Holding, Holdings};
 

@@ -10,8 +10,8 @@ use super::{WebResponse, references::selector, template::as_text};
 const NEVER_FINAL: [u16; 5] = [401, 407, 408, 425, 429];
 const SHOWN_BYTES: usize = 200;
 /// These follow a status in an error if listing it would end the repeats.
-pub const NOT_IN_REFUSE: &str = ", which is not listed under `refuse`";
-pub const NOT_IN_UNDONE: &str = ", which is not listed under `undone`";
+pub(super) const NOT_IN_REFUSE: &str = ", which is not listed under `refuse`";
+pub(super) const NOT_IN_UNDONE: &str = ", which is not listed under `undone`";
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
@@ -116,10 +116,6 @@ impl Answers {
     /// Whether the status could be final, and the configuration does not mention it.
     pub(super) fn is_unlisted(&self, status: StatusCode) -> bool {
         status.is_client_error() && !NEVER_FINAL.contains(&status.as_u16()) && !self.has_rule(status)
-    }
-
-    pub(super) fn may_park(&self) -> bool {
-        self.0.iter().any(|rule| rule.means == Meaning::Park)
     }
 
     pub(super) fn reads_body(&self, status: StatusCode) -> bool {

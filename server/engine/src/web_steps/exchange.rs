@@ -6,11 +6,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use serde::de::IgnoredAny;
 use verdict_participant::{ErrorReply, NotAnswered};
-use verdict_protocol::{
-    Reason, StepKind,
-    internal::{NamedTexts, RequestForm},
-    shorten,
-};
+use verdict_protocol::{ErrorKind, NamedTexts, Reason, RequestForm, StepKind, shorten};
 
 use super::{
     Encoding, Gate, Meaning, Shape, WebClient, WebRequest, WebResponse, WebRules,
@@ -22,7 +18,7 @@ use super::{
     template::LOCATION,
     unsendable,
 };
-use crate::{WebReply, WebStep};
+use crate::{WebReply, WebStep, participants::error_kinds::error_reply};
 
 /// Reading this much JSON costs about as much as passing it to another thread.
 const QUICK_BYTES: usize = 4_096;
@@ -267,13 +263,19 @@ impl WebRules {
                 let status = reply.status.as_u16();
                 let mut head =
                     format!("the {name} at {} port {} answered with status {status}", target.host, target.port);
+                let mut error_kind = match status {
+                    401 => ErrorKind::Unauthorized,
+                    429 => ErrorKind::RateLimited,
+                    _ => ErrorKind::Other,
+                };
                 if reading.meaning == Meaning::Pending && self.not_processed.contains(&status) {
-                    return Ok(Heard::TurnedAway(ErrorReply::wrap(head + &excerpt(&reply), "")));
+                    return Ok(Heard::TurnedAway(error_reply(error_kind, head + &excerpt(&reply))));
                 }
                 if answers.is_unlisted(reply.status) && kind != StepKind::Retriable {
                     head += if is_undo { NOT_IN_UNDONE } else { NOT_IN_REFUSE };
+                    error_kind = if is_undo { ErrorKind::UnlistedUndo } else { ErrorKind::UnlistedRefusal };
                 }
-                return not_done(&head, kind, has_changed, &reading, &reply);
+                return not_done(&head, error_kind, kind, has_changed, &reading, &reply);
             }
             done.headers = undo.map(|undo| kept_headers(undo, &asked, &reply.headers)).unwrap_or_default();
             done.body = reply.body.map(Into::into);
@@ -308,6 +310,7 @@ impl WebRules {
 
 fn not_done(
     head: &str,
+    error_kind: ErrorKind,
     kind: StepKind,
     has_changed: bool,
     reading: &Reading,
@@ -332,7 +335,7 @@ fn not_done(
                 _ => Heard::Final(Answer::Refused(reason)),
             })
         }
-        _ if REJECTIONS.contains(&status.as_u16()) => Ok(Heard::Rejected(ErrorReply::wrap(text(), ""))),
-        Meaning::Pending | Meaning::Done => Err(ErrorReply::wrap(text(), "")),
+        _ if REJECTIONS.contains(&status.as_u16()) => Ok(Heard::Rejected(error_reply(error_kind, text()))),
+        Meaning::Pending | Meaning::Done => Err(error_reply(error_kind, text())),
     }
 }

@@ -1,7 +1,7 @@
 //! Idempotency keys. Open sagas depend on each form, so none may ever change.
 
 use sha2::{Digest as _, Sha256};
-use verdict_protocol::{BranchId, internal::KeyForm};
+use verdict_protocol::{BranchId, KeyForm};
 
 fn hash<const N: usize>(text: &str) -> [u8; N] {
     let hash = Sha256::digest(text);

@@ -15,15 +15,12 @@ mod template;
 use std::{collections::BTreeSet, num::NonZeroU32, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use verdict_protocol::{
-    BranchNumber,
-    internal::{KeyForm, NamedTexts, RequestForm},
-};
+use verdict_protocol::{BranchNumber, KeyForm, NamedTexts, RequestForm};
 
 use self::references::has_result_field;
 pub(crate) use self::references::{check_declared, resolve_declared};
 pub use self::{
-    answers::{Answers, Meaning, NOT_IN_REFUSE, NOT_IN_UNDONE, ReplyRule},
+    answers::{Answers, Meaning, ReplyRule},
     body::{Body, Encoding, Fields},
     client::{Gate, WebClient, WebRequest, WebResponse},
     exchange::{Answer, Attempt, Done, Doubt, Heard},
@@ -102,15 +99,6 @@ impl WebRules {
     /// The action comes first.
     pub fn shapes(&self) -> impl Iterator<Item = &Arc<Shape>> {
         self.action.iter().chain(&self.undo)
-    }
-
-    /// Whether it needs cluster version 6.
-    pub(crate) fn needs_notes(&self) -> bool {
-        // A payload that is accepted then has nothing to be found by a search.
-        let searches_payload = self.form.searches_payload || self.refuses_result_fields;
-        RequestForm { searches_payload, ..self.form.clone() } != released_form(&self.form.key_header, self.form.digest)
-            || self.bounds != Bounds::DEFAULT
-            || self.shapes().any(|shape| shape.answers.may_park() || !shape.needed_headers().is_empty())
     }
 
     /// # Errors

@@ -1,12 +1,13 @@
 //! Values from the results of steps. The JSON is never converted, so numbers keep their digits.
 
 use std::{
+    borrow::Cow,
     cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
 };
 
 use bytes::Bytes;
-use verdict_protocol::{StepResult, internal::NamedTexts};
+use verdict_protocol::{NamedTexts, StepResult};
 
 use super::json_index::{JsonIndex, Members, Value, with_values};
 
@@ -23,7 +24,7 @@ type LookUp<'a> = &'a dyn Fn(u32, &str) -> Result<String, String>;
 /// other text. The result is read once, by the first search.
 pub(super) fn selector(result: &[u8]) -> impl Fn(&str) -> Option<String> {
     let read = LazyCell::new(|| {
-        let text = str::from_utf8(result).ok()?.trim_start_matches('\u{feff}');
+        let Ok(Cow::Borrowed(text)) = verdict_types::decode_text(result) else { return None };
         Some(JsonIndex::parse(text).ok_or(text))
     });
     move |path| match read.as_ref()? {

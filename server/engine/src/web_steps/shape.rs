@@ -5,10 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use serde_json::json;
-use verdict_protocol::{
-    BranchNumber,
-    internal::{KeyForm, RequestForm},
-};
+use verdict_protocol::{BranchNumber, KeyForm, RequestForm};
 
 use super::{
     Done,

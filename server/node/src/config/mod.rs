@@ -2,6 +2,7 @@
 //! missing, unknown or invalid key stops the node with an error that names the key.
 
 mod databases;
+mod removed;
 mod sources;
 mod values;
 mod web;
@@ -21,14 +22,11 @@ use verdict_client::{
     tls::{Identity, Tls},
 };
 use verdict_engine::{
-    Compatibility, Membership, Options, ParticipantAddress,
+    Membership, Options, ParticipantAddress,
     address::{is_loopback, parse_address, parse_endpoint},
 };
 use verdict_participant::xa::XaDatabase;
-use verdict_protocol::{
-    Limit, ResourceName,
-    internal::{Endpoint, ResourceKind},
-};
+use verdict_protocol::{Endpoint, Limit, ResourceKind, ResourceName};
 use verdict_raft_log::NodeId;
 
 pub use self::databases::load_connection_strings;
@@ -53,12 +51,9 @@ pub struct Config {
     pub history: HistoryLimits,
     /// The node's certificate. Without it, everybody who reaches the node may do everything.
     pub tls: Option<Tls>,
-    pub(crate) compatibility: Compatibility,
     pub membership: Membership,
     pub(crate) open_bytes: Option<NonZeroUsize>,
     pub(crate) hold: Option<Duration>,
-    /// What should be changed, although the node can start.
-    pub(crate) warnings: Vec<String>,
 }
 
 /// The port with the JSON API, the console, probes and metrics.
@@ -87,7 +82,6 @@ struct Settings {
     http_hosts: Vec<String>,
     open_metrics: bool,
     insecure: bool,
-    bare_error_details: bool,
     join: Vec<String>,
     form_when_empty: bool,
     restart: Restart,
@@ -323,8 +317,6 @@ impl Settings {
                 open_metrics: self.open_metrics,
             })
         });
-        let mut compatibility = Compatibility::default();
-        compatibility.bare_error_details = self.bare_error_details;
         Ok(Config {
             options,
             data: folder.join(self.data),
@@ -335,11 +327,9 @@ impl Settings {
             web,
             history,
             tls,
-            compatibility,
             membership,
             open_bytes: self.limits.open_bytes,
             hold: self.timeouts.hold.map(Duration::from),
-            warnings: sources.warnings.clone(),
         })
     }
 

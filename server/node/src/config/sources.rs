@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, fmt::Display, fs, path::Path};
 use serde::Deserialize;
 use thiserror::Error;
 use toml::{Table, Value};
-use verdict_support::{deprecated::translate_keys, toml_file};
+use verdict_support::toml_file;
 
-use super::Settings;
+use super::{Settings, removed};
 
 /// An error in the configuration: the file or variable, the key, and what to do.
 #[derive(Debug, Error)]
@@ -38,8 +38,6 @@ pub(super) struct Sources {
     file: String,
     /// The variable that set a key, by the key.
     pub(super) variables: BTreeMap<String, String>,
-    /// One sentence for each deprecated key.
-    pub(super) warnings: Vec<String>,
 }
 
 impl Sources {
@@ -61,7 +59,7 @@ pub(super) fn read(
     let file = path.display().to_string();
     let text = fs::read_to_string(path).map_err(|error| ConfigError(format!("{file}: cannot be read: {error}")))?;
     let mut table = toml_file::parse(&text).map_err(|error| ConfigError(format!("{file}: invalid TOML: {error}")))?;
-    let mut sources = Sources { file, variables: BTreeMap::new(), warnings: Vec::new() };
+    let mut sources = Sources { file, variables: BTreeMap::new() };
     for (name, text) in environment {
         let Some(key) = name.strip_prefix("VERDICT_") else { continue };
         // Kubernetes sets such variables for each service whose name starts with "verdict".
@@ -79,7 +77,6 @@ pub(super) fn read(
         let parse_alone = |value: &Value| {
             let mut table = Table::new();
             insert(&mut table, &key, value.clone());
-            translate_keys(&mut table)?;
             // The other keys of its table may come from the file or from other variables.
             parse(table)
                 .map(drop)
@@ -93,13 +90,6 @@ pub(super) fn read(
         parse_alone(&value).map_err(|(key, problem)| ConfigError(format!("{name}: {key}: {problem}")))?;
         insert(&mut table, &key, value);
         sources.variables.insert(key.join("."), name);
-    }
-    for (key, time) in translate_keys(&mut table).map_err(|(key, problem)| sources.error(&key, problem))? {
-        let old = format!("{key}_ms");
-        sources.warnings.push(sources.error(&old, format!("is deprecated: write {key} = {time:?}")).to_string());
-        if let Some(variable) = sources.variables.remove(&old) {
-            sources.variables.insert(key, variable);
-        }
     }
     let settings = parse(table).map_err(|(key, problem)| sources.error(&key, problem))?;
     Ok((settings, sources))
@@ -118,6 +108,10 @@ fn insert(table: &mut Table, key: &[&str], value: Value) {
 
 /// An error is the key and its problem.
 fn parse(table: Table) -> Result<Settings, (String, String)> {
+    if let Some((first, others)) = removed::find(&table).split_first() {
+        let others: String = others.iter().map(|other| format!("; {}: {}", other.key, other.remedy)).collect();
+        return Err((first.key.clone(), format!("{}{others}", first.remedy)));
+    }
     Settings::deserialize(table).map_err(|error| {
         // The path to the value is only in the text, as its last line.
         let text = error.to_string();

@@ -35,22 +35,29 @@ fn the_example_shows_every_key_and_its_default() {
 }
 
 #[test]
-fn deprecated_keys_have_the_same_effect_and_exclude_the_present_ones() {
-    let old = EXAMPLE.replace("[retention]", "[retention]\nskew_ms = 0");
-    let config = read(&old, &[("VERDICT_TIMEOUTS__VOTE_MS", "1234")]);
-    assert_eq!((config.options.rules.max_skew_ms, config.options.timeouts.vote_ms), (0, 1234));
-    let expected = "VERDICT_TIMEOUTS__VOTE_MS: timeouts.vote_ms: is deprecated: write timeouts.vote = \"1234ms\"";
-    assert_eq!((config.warnings.len(), config.warnings[0].as_str()), (2, expected));
-
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, old).unwrap();
-    for (name, value, problem) in [
-        ("VERDICT_RETENTION__SKEW", "1s", "retention.skew is set too"),
-        ("VERDICT_LOG__HEARTBEAT_MS", "-1", "a whole number of milliseconds"),
-        ("VERDICT_LIMITS__OPEN_MS", "1", "unknown key"),
+fn removed_keys_are_refused_with_their_replacement() {
+    let refusal = |text: String, variables: Option<(&str, &str)>| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        Config::read(file.path(), variables.map(|(name, value)| (name.to_owned(), value.to_owned())))
+            .unwrap_err()
+            .to_string()
+    };
+    let database = "[databases.bank]\ndsn = \"host=bank\"\nsweep_ms = 20\n";
+    for (error, expected) in [
+        (refusal(EXAMPLE.replace("[retention]", "[retention]\nskew_ms = 0"), None), r#"write retention.skew = "0ms""#),
+        (
+            refusal(format!("bare_error_details = true\n{EXAMPLE}{database}"), None),
+            r#"write databases.bank.sweep = "20ms""#,
+        ),
+        (refusal(format!("bare_error_details = false\n{EXAMPLE}"), None), "bare_error_details: is removed: delete it"),
+        (
+            refusal(EXAMPLE.to_owned(), Some(("VERDICT_TIMEOUTS__VOTE_MS", "1234"))),
+            r#"VERDICT_TIMEOUTS__VOTE_MS: timeouts.vote_ms: is removed: write timeouts.vote = "1234ms""#,
+        ),
+        (refusal(EXAMPLE.to_owned(), Some(("VERDICT_LIMITS__OPEN_MS", "1"))), "unknown key"),
     ] {
-        let error = Config::read(file.path(), [(name.to_owned(), value.to_owned())]).unwrap_err().to_string();
-        assert!(error.contains(problem), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 

@@ -20,10 +20,7 @@ use verdict_engine::{
     address::is_loopback,
     internal::{Body, Bounds, Encoding, ReplyRule, Shape, WebRules, digest},
 };
-use verdict_protocol::{
-    ResourceName,
-    internal::{KeyForm, RequestForm, ResourceKind},
-};
+use verdict_protocol::{KeyForm, RequestForm, ResourceKind, ResourceName};
 
 use super::{
     Settings,

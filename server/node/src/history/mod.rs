@@ -5,8 +5,11 @@
 //!                             └─ full: drops transactions and records a gap
 //! ```
 //!
-//! The node never waits for its history, and no outcome depends on it. sled acknowledges a write before it is on disk,
-//! so a crash can lose the last records. The replicated log then delivers them again, or the history records a gap.
+//! The node never waits for its history, and no decision depends on it. But if a restored database brings back a branch of
+//! an expired transaction, the leader ends that branch as its history says.
+//!
+//! sled acknowledges a write before it is on disk, so a crash can lose the last records. The replicated log then delivers
+//! them again, or the history records a gap.
 
 mod packs;
 mod queue;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use encoding_rs::Encoding;
 use flate2::read::MultiGzDecoder;
 
-/// Returns None if the body unpacks to more than `limit`. One that does not match its headers stays as it is.
+/// Returns None if the body unpacks to more than `limit`. One that is not packed as its header says stays as it is.
 pub(super) fn decode(headers: &HeaderMap, mut body: Bytes, limit: usize) -> Option<Bytes> {
     let text_of = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("").to_ascii_lowercase();
     let mut plain = Vec::new();
@@ -25,12 +25,7 @@ fn to_utf8(content_type: &str, body: &[u8]) -> Option<String> {
     parts.next().filter(|kind| *kind == "text/plain" || kind.ends_with("json"))?;
     let label = parts.find_map(|part| part.strip_prefix("charset="))?;
     let encoding = Encoding::for_label(label.trim_matches('"').as_bytes())?;
-    // Many servers call UTF-8 Latin-1.
-    if encoding.is_ascii_compatible() && str::from_utf8(body).is_ok() {
-        return None;
-    }
-    let (text, _, has_errors) = encoding.decode(body);
-    (!has_errors).then(|| text.into_owned())
+    Some(encoding.decode(body).0.into_owned())
 }
 
 #[cfg(test)]
@@ -46,10 +41,10 @@ mod tests {
         let latin = "application/json; Charset=\"ISO-8859-1\"";
         for (kind, body, expected) in [
             (latin, &b"\xe9"[..], Some("é".as_bytes())),
-            (latin, "é".as_bytes(), Some("é".as_bytes())),
+            (latin, "é".as_bytes(), Some("Ã©".as_bytes())),
             ("text/plain;charset=utf-16be", b"\0a", Some(b"a")),
             ("application/pdf;charset=iso-8859-1", b"\xe9", Some(b"\xe9")),
-            ("application/json;charset=utf-8", b"\xe9", Some(b"\xe9")),
+            ("application/json;charset=utf-8", b"\xe9", Some("\u{fffd}".as_bytes())),
             ("application/json", &[b'a'; 100], None),
         ] {
             let headers = [(header::CONTENT_TYPE, kind), (header::CONTENT_ENCODING, "gzip")];

@@ -1,7 +1,7 @@
 //! Calls that wait for an outcome or for a session, and calls whose client has disconnected.
 
 use super::{CallToken, Coordinator, Effect, Reply, ReplyWhen};
-use crate::{Instance, Ledger, SessionName, Xid, internal::Refusal};
+use crate::{Instance, Ledger, Refusal, SessionName, Xid};
 
 /// An instance that opened a session, and waits until all transactions of its predecessors are decided.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

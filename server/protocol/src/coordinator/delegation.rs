@@ -2,10 +2,7 @@
 //! delegate answers.
 
 use super::{Coordinator, Effect, Pending};
-use crate::{
-    BranchId, Conclusion, Ledger, LogTime, Phase, Reason, Xid,
-    internal::{Command, NEVER_SENT, Parking},
-};
+use crate::{BranchId, Command, Conclusion, Ledger, LogTime, NEVER_SENT, Parking, Phase, Reason, Xid};
 
 impl Coordinator {
     pub(super) fn handle_delegated(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {

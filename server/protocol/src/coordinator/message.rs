@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use crate::{
-    BranchId, BranchNumber, Change, Conclusion, Instance, Instruction, Key, ListedBranch, NewBranch, OperatorNote,
-    Outcome, Reason, Recorded, Resolution, ResourceName, SagaPlan, SessionName, SessionRef, Settings, SettledItem,
-    Settlement, StepOutput, StepResult, TenantName, Vote, Xid,
-    internal::{Answer, Claim, Command, Refusal, StepNote},
+    Answer, BranchId, BranchNumber, Change, Claim, Command, Conclusion, ErrorKind, Fact, Instance, Instruction, Key,
+    ListedBranch, NewBranch, OperatorNote, Origin, Outcome, Reason, Recorded, Refusal, Resolution, ResourceName,
+    SagaPlan, SessionName, SessionRef, Settings, SettledItem, Settlement, StepNote, StepOutput, StepResult, TenantName,
+    Vote, Xid,
 };
 
 /// Identifies a waiting call. The server creates it, receives it back with the reply, and never uses it again.
@@ -38,6 +38,8 @@ pub enum Request {
     Commit {
         xid: Xid,
         branches: Vec<ListedBranch>,
+        /// Of the votes among the branches, as far as they are known.
+        origins: Vec<Origin>,
         vote_timeout_ms: u64,
         /// The branch that decides once all others have promised.
         delegate: Option<BranchNumber>,
@@ -111,8 +113,9 @@ pub enum Request {
     Audit {
         note: OperatorNote,
         action: String,
+        fact: Option<Fact>,
     },
-    /// Records that a branch's commit failed with an error that may mean a rollback. It needs cluster version 5.
+    /// Records that a branch's commit failed with an error that may mean a rollback.
     Doubt {
         branch: BranchId,
         error: String,
@@ -134,6 +137,21 @@ pub enum ReplyWhen {
     Submitted,
     /// When everything is done or undone.
     Ended,
+}
+
+/// Why an attempt has no result.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct CallFailure {
+    pub kind: ErrorKind,
+    /// For people.
+    pub text: String,
+}
+
+impl CallFailure {
+    /// A failure that has no kind of its own.
+    pub fn other(text: impl Into<String>) -> Self {
+        Self { kind: ErrorKind::Other, text: text.into() }
+    }
 }
 
 /// An event that the coordinator reacts to.
@@ -176,7 +194,7 @@ pub enum Event {
     /// A call to prepare or to decide failed.
     PrepareFailed {
         branch: BranchId,
-        error: String,
+        error: CallFailure,
     },
     /// The delegate has decided.
     Concluded {
@@ -191,14 +209,14 @@ pub enum Event {
     /// A call to commit or to roll back failed.
     OutcomeNotDelivered {
         branch: BranchId,
-        error: String,
+        error: CallFailure,
     },
     /// A step or an undo has had no reply yet from a participant that is alive. The coordinator treats it as
     /// [`Event::OutcomeNotDelivered`] if the call follows the decision, and otherwise as [`Event::PrepareFailed`].
     StillRunning {
         branch: BranchId,
         follows_decision: bool,
-        error: String,
+        error: CallFailure,
     },
     /// A participant connected. It may have been unreachable before.
     ParticipantConnected {

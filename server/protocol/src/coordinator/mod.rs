@@ -24,7 +24,7 @@ pub(crate) mod voting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use message::{Anomaly, CallToken, Effect, Event, ProposalId, Reply, ReplyWhen, Request};
+pub use message::{Anomaly, CallFailure, CallToken, Effect, Event, ProposalId, Reply, ReplyWhen, Request};
 pub use stats::{Blocker, CoordinatorStats};
 
 use callers::SessionRequest;
@@ -34,8 +34,8 @@ use timers::Timers;
 use voting::CommitList;
 
 use crate::{
-    BranchId, Change, ClusterVersion, Instruction, Ledger, LogTime, Outcome, Phase, Remark, State, Xid,
-    internal::{Claim, Command, Refusal},
+    BranchId, Change, Claim, ClusterVersion, Command, Instruction, Ledger, LogTime, Outcome, Phase, Refusal, Remark,
+    State, Xid,
 };
 
 /// How long the answers to early prepares are kept if their list did not get into the log, in milliseconds. Clients of
@@ -231,13 +231,16 @@ impl Coordinator {
                 let command = Command::Enlist { xid, branches, timeout_ms, tenant };
                 self.propose(Pending::Change { token, xid }, vec![command], effects);
             }
-            Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant } => {
+            Request::Commit { xid, branches, origins, vote_timeout_ms, delegate, session, tenant } => {
                 if ledger.has_closed(xid, &branches, delegate) {
                     // A repeated call waits for the same outcome, and appends nothing.
                     self.await_outcome(token, xid, ledger, effects);
                     return;
                 }
-                if ledger.would_close(xid, &branches, delegate, session.as_ref(), tenant.as_ref()) {
+                let mut commands = Vec::new();
+                let refusal = ledger.refuse_origins(xid, &origins);
+                if refusal.is_none() && ledger.would_close(xid, &branches, delegate, session.as_ref(), tenant.as_ref())
+                {
                     if let Some(refusal) = self.overload_refusal(now, xid, &branches, ledger) {
                         effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
                         return;
@@ -246,8 +249,14 @@ impl Coordinator {
                     let list = CommitList { branches: &branches, delegate, deadline };
                     self.prepare_early(now, xid, &list, ledger, effects);
                 }
-                let command = Command::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant };
-                self.propose(Pending::Commit { token, xid }, vec![command], effects);
+                if let Some(reason) = refusal {
+                    commands.push(Command::Abort { xid, reason });
+                } else if !origins.is_empty() && ledger.version() >= ClusterVersion::V9 {
+                    // The record of a new server may be on its way into the log, ahead of this commit.
+                    commands.push(Command::CheckOrigins { xid, origins });
+                }
+                commands.push(Command::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant });
+                self.propose(Pending::Commit { token, xid }, commands, effects);
             }
             Request::Submit { xid, plan, tenant, keep_aborted, notes, reply_when } => {
                 self.submit(now, (token, reply_when), (xid, notes), (plan, tenant, keep_aborted), ledger, effects);
@@ -284,8 +293,8 @@ impl Coordinator {
                 let command = Command::ChangeSettings { based_on, settings: *settings, note, summary };
                 self.propose(Pending::Record { token }, vec![command], effects);
             }
-            Request::Audit { note, action } => {
-                self.propose(Pending::Record { token }, vec![Command::Audit { note, action }], effects);
+            Request::Audit { note, action, fact } => {
+                self.propose(Pending::Record { token }, vec![Command::Audit { note, action, fact }], effects);
             }
             Request::Doubt { branch, error } => {
                 let command = Command::Remark { xid: branch.xid, remark: Remark::doubt(branch.number, error, now) };

@@ -11,8 +11,8 @@ use super::{
     timers::Timers,
 };
 use crate::{
-    BranchId, BranchNumber, Conclusion, LogTime, Reason, ResourceName, RetryPolicy, StepOutput, StepResult, Vote, Xid,
-    branch_map::BranchMap,
+    BranchId, BranchNumber, CallFailure, Conclusion, LogTime, Reason, ResourceName, RetryPolicy, StepOutput,
+    StepResult, Vote, Xid, branch_map::BranchMap,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -77,7 +77,7 @@ pub(crate) struct ParticipantCall {
     pub(crate) attempt: u32,
     /// When the next attempt is due, if one is scheduled.
     pub(crate) due: Option<LogTime>,
-    pub(crate) last_error: Option<String>,
+    pub(crate) last_error: Option<CallFailure>,
     /// Where the scheduler lets this call wait.
     pub(crate) waits_for: Option<Place>,
     /// For a step of a saga: the results of the steps before it.
@@ -110,7 +110,7 @@ impl ParticipantCall {
     }
 
     /// Schedules the next attempt after a failure.
-    pub(super) fn retry_later(&mut self, now: LogTime, branch: BranchId, error: String, timers: &mut Timers) {
+    pub(super) fn retry_later(&mut self, now: LogTime, branch: BranchId, error: CallFailure, timers: &mut Timers) {
         let delay = Backoff::delay_with(self.retry, branch, self.attempt);
         self.attempt = self.attempt.saturating_add(1);
         self.last_error = Some(error);

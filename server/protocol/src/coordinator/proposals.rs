@@ -3,10 +3,7 @@
 use super::{
     CallToken, Coordinator, Effect, KEEP_EARLY_VOTES_MS, ProposalId, Reply, ReplyWhen, backoff, callers::SessionRequest,
 };
-use crate::{
-    BranchId, Instruction, Ledger, LogTime, Xid,
-    internal::{Answer, Command},
-};
+use crate::{Answer, BranchId, Command, Instruction, Ledger, LogTime, Xid};
 
 /// Who waits for the answer to a proposal, and for what.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

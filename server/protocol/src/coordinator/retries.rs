@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 
 use super::{CallToken, Coordinator, Effect, Pending, Reply, progress::TxnProgress, scheduler::Scheduler};
 use crate::{
-    BranchId, BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
-    internal::{Command, Parking},
-    resource::ResourceKind,
+    BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Parking, Phase, Reason, ReasonCode,
+    ResourceName, Xid, resource::ResourceKind,
 };
 
 /// How long the coordinator waits for a proposed decision before it proposes again, in milliseconds.
@@ -179,12 +178,12 @@ fn timeout_reason(transaction: &OpenTransaction, progress: &TxnProgress, schedul
     text += if is_saga { " within the time limit" } else { " before the deadline" };
     let mut explained = BTreeSet::new();
     for (number, branch) in missing {
-        let own = progress.prepare_calls.get(&number).and_then(|call| call.last_error.as_deref());
+        let own = progress.prepare_calls.get(&number).and_then(|call| call.last_error.as_ref());
         if let Some(error) = own.or_else(|| scheduler.last_error(&branch.resource))
             && explained.len() < MAX_NAMED
             && explained.insert(&branch.resource)
         {
-            let short: String = error.chars().take(MAX_ERROR_CHARS).collect();
+            let short: String = error.text.chars().take(MAX_ERROR_CHARS).collect();
             text += &format!("; last error of {}: {short}", branch.resource);
         }
     }
@@ -202,9 +201,9 @@ fn give_up_reason(
     let retry = transaction.saga.as_ref().map(|saga| saga.order(number).retry).unwrap_or_default();
     let name = resource.map_or_else(String::new, |resource| format!(" ({resource})"));
     let mut text = format!("gave up step {number}{name} after {} ms", retry.give_up_after_ms);
-    let own = progress.prepare_calls.get(&number).and_then(|call| call.last_error.as_deref());
+    let own = progress.prepare_calls.get(&number).and_then(|call| call.last_error.as_ref());
     if let Some(error) = own.or_else(|| scheduler.last_error(resource?)) {
-        text += &format!("; its last error: {}", error.chars().take(MAX_ERROR_CHARS).collect::<String>());
+        text += &format!("; its last error: {}", error.text.chars().take(MAX_ERROR_CHARS).collect::<String>());
     }
     Reason::new(ReasonCode::Deadline, text)
 }

@@ -21,7 +21,7 @@ use super::{
     Coordinator, Effect,
     progress::{ParticipantCall, TxnProgress},
 };
-use crate::{BranchId, Ledger, ListedBranch, LogTime, OpenTransaction, ResourceName, Xid, internal::Refusal};
+use crate::{BranchId, CallFailure, Ledger, ListedBranch, LogTime, OpenTransaction, Refusal, ResourceName, Xid};
 
 /// A participant is silent if this many calls have started since its last reply, and it still has not replied a quarter
 /// of a second later.
@@ -54,7 +54,7 @@ struct Participant {
     unanswered: u32,
     silent_from: Option<LogTime>,
     /// Why it was not reached. Never the reply to a call, which concerns one branch only.
-    last_error: Option<String>,
+    last_error: Option<CallFailure>,
     lanes: [Lane; SLOTS.len()],
 }
 
@@ -179,8 +179,8 @@ impl Scheduler {
     }
 
     /// Why the participant is not reached, to be shown for branches that were never called.
-    pub(super) fn last_error(&self, resource: &ResourceName) -> Option<&str> {
-        self.participants.get(resource)?.last_error.as_deref()
+    pub(super) fn last_error(&self, resource: &ResourceName) -> Option<&CallFailure> {
+        self.participants.get(resource)?.last_error.as_ref()
     }
 
     /// The earliest time at which a waiting call starts.
@@ -192,7 +192,7 @@ impl Scheduler {
     pub(crate) fn overload_refusal(&self, now: LogTime, resource: &ResourceName) -> Option<Refusal> {
         let is_full = |participant: &&Participant| participant.is_silent(now) && participant.waiting() >= MAX_WAITING;
         let participant = self.participants.get(resource).filter(is_full)?;
-        let error = participant.last_error.clone().unwrap_or_else(|| "no answer yet".to_owned());
+        let error = participant.last_error.as_ref().map_or("no answer yet", |error| &error.text).to_owned();
         Some(Refusal::NoAnswer { resource: resource.clone(), error, limit: MAX_WAITING as u64 })
     }
 
@@ -221,11 +221,11 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn record_failure(&mut self, branch: BranchId, error: &str, ledger: &Ledger) {
+    pub(super) fn record_failure(&mut self, branch: BranchId, error: &CallFailure, ledger: &Ledger) {
         let resource = resource_of(&self.progress, branch, ledger);
         let participant = resource.and_then(|resource| self.timers.scheduler.participants.get_mut(resource));
         if let Some(participant) = participant.filter(|participant| participant.silent_from.is_some()) {
-            participant.last_error = Some(error.to_owned());
+            participant.last_error = Some(error.clone());
         }
     }
 

@@ -1,7 +1,7 @@
 //! Gauges of the coordinator, and why a branch makes no progress.
 
 use super::{Coordinator, progress::TxnProgress};
-use crate::{BranchId, LogTime};
+use crate::{BranchId, CallFailure, LogTime};
 
 /// How much state a coordinator keeps. All are zero once every transaction has ended and every proposal is answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct CoordinatorStats {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Blocker<'a> {
     /// The participant's last error.
-    pub error: &'a str,
+    pub error: &'a CallFailure,
     /// The number of this leader's failed attempts.
     pub failed: u32,
     /// When the next attempt follows; none if one is under way.
@@ -68,7 +68,7 @@ impl Coordinator {
         let place = call.waits_for.as_ref();
         let participant_error = place.and_then(|place| scheduler.last_error(&place.resource));
         let probe_at = place.and_then(|place| scheduler.earliest_start(place));
-        let error = call.last_error.as_deref().or(participant_error)?;
+        let error = call.last_error.as_ref().or(participant_error)?;
         Some(Blocker {
             error,
             failed: call.attempt,

@@ -2,8 +2,7 @@
 
 use super::{Coordinator, Effect, Pending, progress::BranchVote};
 use crate::{
-    BranchId, BranchNumber, Ledger, ListedBranch, LogTime, Outcome, Phase, Recorded, SagaPlan, Vote, Xid,
-    internal::Command,
+    BranchId, BranchNumber, Command, Ledger, ListedBranch, LogTime, Outcome, Phase, Recorded, SagaPlan, Vote, Xid,
 };
 
 /// How long a leader waits for all votes, so that they are recorded in one entry, in milliseconds. After that it

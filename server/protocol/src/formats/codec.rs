@@ -4,10 +4,7 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::layout::{self, Command as Stored, Operation, SetVersion};
-use crate::{
-    ClusterVersion, DecodeError, Remark,
-    internal::{Command, Entry},
-};
+use crate::{ClusterVersion, Command, DecodeError, Entry, Remark};
 
 /// An entry together with the format in which the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +33,7 @@ impl VersionedEntry {
         layout::VersionedEntry::decode(bytes).map(Self::join)
     }
 
-    pub(crate) fn split(self) -> layout::VersionedEntry {
+    fn split(self) -> layout::VersionedEntry {
         let Self { format, entry } = self;
         let count = entry.commands.len();
         let remarks = entry.remarks().map(|(xid, it)| (xid, it.clone())).collect();
@@ -46,7 +43,7 @@ impl VersionedEntry {
         for command in entry.commands {
             let needed = command.properties().first_version;
             assert!(format >= needed, "this command needs cluster version {}", needed.number());
-            match place(command) {
+            match place(command, format) {
                 Place::List(command) => commands.push(command),
                 Place::SetVersion(raise) => set_version = Some(raise),
                 Place::Operation(rare) => operation = Some(rare),
@@ -64,7 +61,7 @@ impl VersionedEntry {
         }
     }
 
-    pub(crate) fn join(stored: layout::VersionedEntry) -> Self {
+    fn join(stored: layout::VersionedEntry) -> Self {
         let layout::VersionedEntry { format, entry, set_version, operation, mut remarks } = stored;
         let mut commands: Vec<Command> = match operation {
             // Version 5 ignores the commands and remarks beside an operation.
@@ -94,7 +91,7 @@ enum Place {
     Remarks,
 }
 
-fn place(command: Command) -> Place {
+fn place(command: Command, format: ClusterVersion) -> Place {
     Place::List(match command {
         Command::InitCluster { cluster, secret, settings } => Stored::InitCluster { cluster, secret, settings },
         Command::Begin { xid, timeout_ms, key, session, tenant } => {
@@ -119,7 +116,11 @@ fn place(command: Command) -> Place {
         Command::ChangeSettings { based_on, settings, note, summary } => {
             Stored::ChangeSettings { based_on, settings, note, summary }
         }
-        Command::Audit { note, action } => Stored::Audit { note, action },
+        Command::Audit { note, action, fact } => match fact.filter(|_| format >= ClusterVersion::V9) {
+            Some(fact) => Stored::AuditFact { note, action, fact },
+            None => Stored::Audit { note, action },
+        },
+        Command::CheckOrigins { xid, origins } => Stored::CheckOrigins { xid, origins },
         Command::Resolve { xid, resolution, note, force, seen: Some(seen) } => {
             return Place::Operation(Operation::Resolve { xid, resolution, note, force, seen });
         }
@@ -137,7 +138,7 @@ fn place(command: Command) -> Place {
     })
 }
 
-pub(crate) fn read_command(command: Stored) -> Command {
+fn read_command(command: Stored) -> Command {
     match command {
         Stored::InitCluster { cluster, secret, settings } => Command::InitCluster { cluster, secret, settings },
         Stored::Begin { xid, timeout_ms, key, session, tenant } => {
@@ -162,7 +163,9 @@ pub(crate) fn read_command(command: Stored) -> Command {
         Stored::ChangeSettings { based_on, settings, note, summary } => {
             Command::ChangeSettings { based_on, settings, note, summary }
         }
-        Stored::Audit { note, action } => Command::Audit { note, action },
+        Stored::Audit { note, action } => Command::Audit { note, action, fact: None },
+        Stored::AuditFact { note, action, fact } => Command::Audit { note, action, fact: Some(fact) },
+        Stored::CheckOrigins { xid, origins } => Command::CheckOrigins { xid, origins },
     }
 }
 

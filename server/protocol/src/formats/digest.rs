@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, mem};
 use sha2::{Digest as _, Sha256};
 
 use super::canonical_json::canonical_json;
-use crate::{BranchNumber, ClusterVersion, LedgerSnapshot, ListedBranch, NewBranch, SagaPlan, internal::WorkDigest};
+use crate::{BranchNumber, ClusterVersion, LedgerSnapshot, ListedBranch, NewBranch, SagaPlan, WorkDigest};
 
 /// Computes digests of one ledger. A section that has not changed since the last digest is not encoded again.
 #[derive(Debug, Default)]

@@ -5,12 +5,12 @@
 //!   4 · postcard(at, commands)
 //!   5 · postcard(at, commands, optional SetVersion, optional Operation, remarks)
 //!   6 · as 5, with further operations
-//!   7 · as 6, with a further operation
+//!   7, 8 · as 6, each with a further operation
+//!   9 · as 8, with further commands and remarks
 //! ```
 //!
-//! Postcard stores fields and variants by position, so only `Operation` can change, at its end.
-//! Released programs use them under the same
-//! names. The product only converts them, in [`codec`](super::codec).
+//! Postcard stores fields and variants by position, so an enum can only gain variants at its end. [`codec`](super::codec)
+//! converts these types.
 
 use std::collections::BTreeMap;
 
@@ -22,15 +22,15 @@ use super::{
     format1,
 };
 use crate::{
-    BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, DecodeError, Fingerprint, Instance, Key,
-    ListedBranch, LogTime, NewBranch, OperatorNote, Reason, Remark, Resolution, ResourceName, RestoreStage, SagaPlan,
-    Secret, SessionName, SessionRef, Settings, SettledItem, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid,
-    internal::{KnownIdentity, ServerRecord},
+    BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, DecodeError, Fact, Fingerprint, Instance, Key,
+    KnownIdentity, ListedBranch, LogTime, NewBranch, OperatorNote, Origin, Reason, Remark, Resolution, ResourceName,
+    RestoreStage, SagaPlan, Secret, ServerRecord, SessionName, SessionRef, Settings, SettledItem, StepOutput,
+    TenantName, Thaw, Timeouts, Vote, Xid,
 };
 
-/// A change of the ledger, as cluster versions 4 and 5 store it.
+/// A change of the ledger, as the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
+pub(crate) enum Command {
     InitCluster {
         cluster: ClusterId,
         secret: Secret,
@@ -110,12 +110,22 @@ pub enum Command {
         note: OperatorNote,
         action: String,
     },
+    /// Needs cluster version 9.
+    AuditFact {
+        note: OperatorNote,
+        action: String,
+        fact: Fact,
+    },
+    /// Needs cluster version 9.
+    CheckOrigins {
+        xid: Xid,
+        origins: Vec<Origin>,
+    },
 }
 
 /// A rare change of the ledger that has an entry of its own. It needs cluster version 5.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Operation {
+pub(crate) enum Operation {
     Resolve {
         xid: Xid,
         resolution: Resolution,
@@ -130,13 +140,10 @@ pub enum Operation {
     },
     Thaw(Thaw),
     /// Needs cluster version 6.
-    #[doc(hidden)]
     AbortAbandoned(BranchId),
     /// Needs cluster version 7.
-    #[doc(hidden)]
     RecordIdentity(ResourceName, KnownIdentity),
     /// Needs cluster version 8.
-    #[doc(hidden)]
     RecordServer(Box<ServerRecord>),
 }
 
@@ -148,16 +155,16 @@ pub(crate) struct SetVersion {
 
 /// A log entry: commands that are appended together. They are applied in order, at the same log time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    pub at: LogTime,
-    pub commands: Vec<Command>,
+pub(crate) struct Entry {
+    pub(crate) at: LogTime,
+    pub(crate) commands: Vec<Command>,
 }
 
 /// An entry together with the format in which the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VersionedEntry {
+pub(crate) struct VersionedEntry {
     pub(crate) format: ClusterVersion,
-    pub entry: Entry,
+    pub(crate) entry: Entry,
     pub(crate) set_version: Option<SetVersion>,
     pub(crate) operation: Option<Operation>,
     pub(crate) remarks: Vec<(Xid, Remark)>,
@@ -167,7 +174,7 @@ impl VersionedEntry {
     /// # Panics
     /// If the entry was decoded from format 1, which is only read.
     #[must_use]
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         match self.format {
             ClusterVersion::V1 => panic!("format 1 is only read"),
             ClusterVersion::V4 => encode(ClusterVersion::V4, &self.entry),
@@ -177,7 +184,7 @@ impl VersionedEntry {
 
     /// # Errors
     /// A [`DecodeError`] if this program does not support the format, or cannot read all of the entry.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (&found, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
         let unsupported = DecodeError::Version { found, known: ClusterVersion::HIGHEST.byte() };
         let format = ClusterVersion::new(found.into()).ok_or(unsupported)?;

@@ -10,6 +10,7 @@
 //!   "sealed-outcomes-N-INDEX", "sealed-keys-N-INDEX"   from version 6, the tables of sealed buckets; they come last
 //!   "settings-VERSION"    the settings: written and sent once for each change
 //!   "audit-INDEX"         what operators and admins have done, up to this index
+//!   "facts-INDEX"         from version 9, what programs need to know of that, up to this index
 //!   "remarks-at-INDEX"    the remarks on open transactions, if there are any
 //!   "open-part-HASH", "remarks-part-HASH"   a large part of an `XidMap`: written and sent once for each change
 //!   "restore-at-INDEX"    the frozen window and the thawed transactions, if the cluster was restored
@@ -45,6 +46,7 @@ const AHEAD: &str = "ahead-at-";
 const KEYS: &str = "keys-";
 const SETTINGS: &str = "settings-";
 const AUDIT: &str = "audit-";
+const FACTS: &str = "facts-";
 const REMARKS: &str = "remarks-at-";
 const OPEN_PART: &str = "open-part-";
 const REMARKS_PART: &str = "remarks-part-";
@@ -101,6 +103,7 @@ impl Ledger {
             settings: Arc::clone(&self.settings),
             settings_version: self.settings_version,
             audit: Arc::clone(&self.audit),
+            facts: Arc::clone(&self.facts),
             clocks: self.clocks,
             open: self.open.clone(),
             outcomes: self.outcomes.clone(),
@@ -229,6 +232,10 @@ impl LedgerSnapshot {
         if let Some(last) = audit.back() {
             sections.push((format!("{AUDIT}{}", last.index), Box::new(move || codec::encode(format, audit.as_ref()))));
         }
+        let facts = ledger.facts;
+        if facts.index > 0 {
+            sections.push((format!("{FACTS}{}", facts.index), Box::new(move || codec::encode(format, facts.as_ref()))));
+        }
         let cluster = ledger.cluster;
         let secret = ledger.secret;
         let sessions = ledger.sessions;
@@ -343,6 +350,8 @@ impl Ledger {
             (self.failovers.losses_index, self.failovers.losses) = decode_whole(body)?;
         } else if name.starts_with(AUDIT) {
             self.audit = Arc::new(decode_whole(body)?);
+        } else if name.starts_with(FACTS) {
+            self.facts = Arc::new(decode_whole(body)?);
         } else if let Some(number) = number_of(name, KEYS) {
             self.keys.committed.insert(number, Arc::new(keys::Bucket::decode(format, body)?));
         } else if let Some(number) = number_of(name, BUCKET) {

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    ClusterVersion, Ledger, OperatorNote, ResourceName, Timeouts,
-    internal::{Applied, Command, Refusal, VersionedEntry, apply},
+    Applied, ClusterVersion, Command, Ledger, OperatorNote, Refusal, ResourceName, Timeouts, VersionedEntry, apply,
 };
 
 /// Applies an entry as the log stores it. An entry in an older format, which was proposed before an upgrade and appended
@@ -15,7 +14,11 @@ pub fn apply_versioned(ledger: &mut Ledger, index: u64, stored: &VersionedEntry)
         ledger.version = *format;
     }
     if *format <= ledger.version {
-        return apply(ledger, index, entry);
+        let applied = apply(ledger, index, entry);
+        if *format < ClusterVersion::V9 && ledger.version >= ClusterVersion::V9 {
+            ledger.migrate_late_records(&applied.actions);
+        }
+        return applied;
     }
     ledger.begin_entry(index, entry.at);
     let mut answers = Vec::new();
@@ -45,9 +48,12 @@ impl Ledger {
         if previous == ClusterVersion::V1 {
             self.convert_from_format1(resources, timeouts);
         }
+        if previous < ClusterVersion::V9 && version >= ClusterVersion::V9 {
+            self.migrate_facts();
+        }
         // Earlier versions do not record which xids they report as expired.
         let horizon = self.horizon();
         self.clocks.keep_horizon(horizon);
-        self.record_action(note, format!("raised the cluster version from {previous} to {version}"));
+        self.record_action(note, format!("raised the cluster version from {previous} to {version}"), None);
     }
 }

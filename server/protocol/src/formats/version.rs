@@ -9,7 +9,7 @@ use std::fmt;
 pub struct ClusterVersion(u8);
 
 impl ClusterVersion {
-    /// Release 0.1.0. Its log is replayed, and upgraded before the cluster serves.
+    /// Release 0.1.0.
     pub const V1: Self = Self(1);
     /// Release 0.1.1.
     pub const V4: Self = Self(4);
@@ -25,8 +25,11 @@ impl ClusterVersion {
     pub const V7: Self = Self(7);
     /// The ledger records the servers of each database, and the commits that were lost between them.
     pub const V8: Self = Self(8);
-    /// A key is kept with a digest of its work, and stays taken after an abort that has left an effect.
+    /// A key is kept with a digest of its work, and stays taken after an abort that has left an effect. The ledger keeps
+    /// [facts](crate::Facts), and checks the [origins](crate::Origin) of votes.
     pub const V9: Self = Self(9);
+    /// The logs and snapshots of lower versions are only read. Their leader raises the version to this one before it serves.
+    pub const LOWEST_SERVED: Self = Self::V8;
     /// The highest version that this program supports.
     pub const HIGHEST: Self = Self::V9;
 
@@ -49,7 +52,7 @@ impl ClusterVersion {
     }
 }
 
-/// The version of a node or a ledger that names none.
+/// The version of an empty ledger.
 impl Default for ClusterVersion {
     fn default() -> Self {
         Self::V4

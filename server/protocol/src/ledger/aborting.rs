@@ -4,7 +4,7 @@ use super::{
     Change, Ledger,
     transition::{Action, Admission, Input, TxnState, next_action},
 };
-use crate::{BranchId, ClusterVersion, Outcome, Reason, ReasonCode, Xid, internal::Answer};
+use crate::{Answer, BranchId, ClusterVersion, Outcome, Reason, ReasonCode, Xid};
 
 /// Stored with the outcome, so another text needs another cluster version.
 const ABANDONED: &str = "the application was silent after it had prepared a branch, for longer than timeouts.hold";

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use super::Ledger;
-use crate::{AuditRecord, OperatorNote};
+use crate::{AuditRecord, Fact, OperatorNote};
 
 /// Records that are kept; then the oldest entries of the log are dropped. All nodes must use the same value.
 const MAX_RECORDS: usize = 10_000;
@@ -15,21 +15,24 @@ const REPEATED_MS: u64 = 10_000;
 pub(crate) type Audit = Arc<VecDeque<AuditRecord>>;
 
 impl Ledger {
-    /// What operators and admins have done lately, the latest first.
+    /// What operators and admins have done lately, the latest first. It is for people: programs read [`Ledger::facts`].
     pub fn audit(&self) -> impl Iterator<Item = &AuditRecord> {
         self.audit.iter().rev()
     }
 
     /// Records a call that changes nothing in the ledger.
-    pub(super) fn record_call(&mut self, note: &OperatorNote, action: &str) {
+    pub(super) fn record_call(&mut self, note: &OperatorNote, action: &str, fact: Option<Fact>) {
         let is_same = |last: &&AuditRecord| last.note == *note && last.action == action;
         if self.audit.back().filter(is_same).is_none_or(|last| self.at.since(last.at) > REPEATED_MS) {
-            self.record_action(note, action.to_owned());
+            self.record_action(note, action.to_owned(), fact);
         }
     }
 
-    pub(crate) fn record_action(&mut self, note: &OperatorNote, action: String) {
+    pub(crate) fn record_action(&mut self, note: &OperatorNote, action: String, fact: Option<Fact>) {
         let record = AuditRecord { index: self.index, at: self.at, note: note.clone(), action };
+        if let Some(fact) = fact {
+            self.keep_fact(&record, fact);
+        }
         self.actions.push(record.clone());
         let audit = Arc::make_mut(&mut self.audit);
         audit.push_back(record);

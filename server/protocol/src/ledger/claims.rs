@@ -5,10 +5,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::{Ledger, OpenTransaction, Phase, keys::ABORTED};
-use crate::{
-    BranchId, ClusterVersion, Key, Remark, SagaPlan, Settlement, Xid,
-    internal::{Skip, StepNotes},
-};
+use crate::{BranchId, ClusterVersion, Key, Remark, SagaPlan, Settlement, Skip, StepNotes, Xid};
 
 /// Equal for two requests that ask for the same work.
 pub type WorkDigest = NonZeroU64;

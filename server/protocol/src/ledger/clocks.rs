@@ -10,7 +10,7 @@ use super::{
     Ledger,
     transition::{Admission, TxnState},
 };
-use crate::{ClusterVersion, LogTime, Xid, internal::Command};
+use crate::{ClusterVersion, Command, LogTime, Xid};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Clocks {

@@ -9,10 +9,8 @@ use super::{
     transition::{Action, Input, next_action},
 };
 use crate::{
-    BranchId, BranchNumber, ClientVote, Conclusion, ListedBranch, Outcome, Reason, ReasonCode, SessionRef, Settlement,
-    StepOutput, Vote, Xid,
-    formats::digest::list_digest,
-    internal::{Answer, Refusal},
+    Answer, BranchId, BranchNumber, ClientVote, Conclusion, ListedBranch, Outcome, Reason, ReasonCode, Refusal,
+    SessionRef, Settlement, StepOutput, Vote, Xid, formats::digest::list_digest,
 };
 
 impl Ledger {

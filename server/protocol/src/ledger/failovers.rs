@@ -9,10 +9,7 @@ use serde::{Deserialize, Serialize};
 use verdict_types::{ServerMark, Survival};
 
 use super::{Ledger, OpenTransaction, identities::KnownIdentity};
-use crate::{
-    BranchId, BranchNumber, Key, LogTime, OperatorNote, ResourceName, Xid,
-    internal::{Answer, Refusal},
-};
+use crate::{Answer, BranchId, BranchNumber, Key, LogTime, OperatorNote, Refusal, ResourceName, Xid};
 
 /// How long losses are kept after an admin has confirmed them. All nodes must use the same value.
 const KEEP_CONFIRMED_MS: u64 = 7 * 24 * 3_600_000;
@@ -168,7 +165,11 @@ impl Ledger {
             self.failovers.losses_index = self.index;
         }
         if let Some(action) = action {
-            self.record_action(&OperatorNote { who: "the leader".to_owned(), why: String::new() }, action.clone());
+            self.record_action(
+                &OperatorNote { who: "the leader".to_owned(), why: String::new() },
+                action.clone(),
+                None,
+            );
         }
         self.forget_removed_databases();
         Ok(())

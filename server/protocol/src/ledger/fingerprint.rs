@@ -4,9 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Ledger;
 use crate::{
-    BranchNumber, OperatorNote, Outcome, Resolution, Settlement, State, Vote, Xid,
+    Answer, BranchNumber, OperatorNote, Outcome, Refusal, Resolution, Resolved, Settlement, State, Vote, Xid,
     formats::digest::{FNV_OFFSET, fnv},
-    internal::{Answer, Refusal},
 };
 
 /// Identifies what has happened to a transaction so far. The log stores it, so its computation never changes.
@@ -52,14 +51,13 @@ impl Ledger {
     /// The answer to a decision whose transaction has changed. If the reply was lost, the decision itself changed it.
     pub(crate) fn answer_outdated(&self, xid: Xid, resolution: Resolution, note: &OperatorNote) -> Answer {
         let Some(outcome) = self.outcome(xid).map(|outcome| outcome.value()) else { return Err(Refusal::Mismatch) };
-        let action = match resolution {
-            Resolution::Decide(wanted) if wanted == outcome => format!("decided {xid}"),
+        let what = match resolution {
+            Resolution::Decide(wanted) if wanted == outcome => Resolved::Outcome,
             Resolution::Decide(_) => return Err(Refusal::Mismatch),
             Resolution::Settle { number, settlement } => {
-                format!("settled branch {number} of {xid}: {}", settlement.given(outcome).name())
+                Resolved::Branch { number, settlement: settlement.given(outcome) }
             }
         };
-        let is_repeat = self.audit().any(|record| record.note == *note && record.action.starts_with(&action));
-        if is_repeat { Ok(()) } else { Err(Refusal::Mismatch) }
+        if self.facts().has_resolved(xid, what, note) { Ok(()) } else { Err(Refusal::Mismatch) }
     }
 }

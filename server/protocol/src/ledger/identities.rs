@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Ledger;
-use crate::{
-    ResourceName,
-    internal::{Answer, Refusal, ResourceKind},
-};
+use crate::{Answer, Refusal, ResourceKind, ResourceName};
 
 /// What leaders have found in a database. The log stores the position of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

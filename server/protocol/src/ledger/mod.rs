@@ -18,6 +18,7 @@ pub(crate) mod identities;
 mod key_bucket;
 pub(crate) mod keys;
 mod lists;
+pub(crate) mod origins;
 mod outcomes;
 mod query;
 mod recorded;
@@ -53,11 +54,9 @@ use usage::Usage;
 use xid_map::XidMap;
 
 use crate::{
-    AuditRecord, BranchId, ClusterId, ClusterVersion, EndedTransaction, Key, LogTime, NewBranch, Outcome, Reason,
-    ReasonCode, SagaRecord, Secret, SessionRef, StepResult, TenantName, Xid,
-    internal::{Answer, Command, Entry, Refusal},
-    restore::ledger::Restore,
-    saga::remarks::Remarks,
+    Answer, AuditRecord, BranchId, ClusterId, ClusterVersion, Command, EndedTransaction, Entry, Facts, Key, LogTime,
+    NewBranch, Outcome, Reason, ReasonCode, Refusal, SagaRecord, Secret, SessionRef, StepResult, TenantName, Xid,
+    restore::ledger::Restore, saga::remarks::Remarks,
 };
 
 /// The state that all nodes share.
@@ -73,6 +72,8 @@ pub struct Ledger {
     pub(crate) settings: Arc<Settings>,
     pub(crate) settings_version: u64,
     pub(crate) audit: Audit,
+    /// Empty before cluster version 9.
+    pub(crate) facts: Arc<Facts>,
     pub(crate) clocks: Clocks,
     pub(crate) open: XidMap<OpenTransaction>,
     /// The number of open transactions with a branch in doubt.
@@ -105,7 +106,7 @@ pub struct Ledger {
 /// The result of applying one entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// One answer for each command, in order. `SetVersion` and `Remark` have none.
+    /// One answer for each command, in order. `CheckOrigins`, `SetVersion` and `Remark` have none.
     pub answers: Vec<Answer>,
     /// Changes that the leader has to act on, in order.
     pub changes: Vec<Change>,
@@ -237,6 +238,7 @@ impl Ledger {
                 let reason = Reason::new(ReasonCode::Presumed, self.version.presumed_text());
                 self.abort(*xid, Input::PresumeAbort, reason, changes)
             }
+            Command::CheckOrigins { xid, origins } => self.check_origins(*xid, origins, changes),
             Command::AbortAbandoned { branch } => self.abort_abandoned(*branch, changes),
             Command::Settled { items } => {
                 for item in items {
@@ -262,8 +264,8 @@ impl Ledger {
             Command::ChangeSettings { based_on, settings, note, summary } => {
                 self.change_settings(*based_on, settings, note, summary)
             }
-            Command::Audit { note, action } => {
-                self.record_call(note, action);
+            Command::Audit { note, action, fact } => {
+                self.record_call(note, action, fact.clone());
                 Ok(())
             }
             Command::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),

@@ -8,8 +8,8 @@ use super::{
     transition::{Action, Admission, Input, TxnState, next_action},
 };
 use crate::{
-    BranchId, BranchNumber, ClusterId, Credential, Key, ListedBranch, LogTime, Outcome, Reason, ResourceName,
-    SessionRef, State, TenantName, Vote, Xid, internal::Refusal,
+    BranchId, BranchNumber, ClusterId, Credential, Key, ListedBranch, LogTime, Outcome, Reason, Refusal, ResourceName,
+    SessionRef, State, TenantName, Vote, Xid,
 };
 
 /// All that is known about a transaction.

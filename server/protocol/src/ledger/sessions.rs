@@ -8,10 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Ledger, Limit, Phase};
-use crate::{
-    Instance, Key, LogTime, Outcome, Reason, ReasonCode, SessionName, SessionRef, Xid,
-    internal::{Answer, Refusal},
-};
+use crate::{Answer, Instance, Key, LogTime, Outcome, Reason, ReasonCode, Refusal, SessionName, SessionRef, Xid};
 
 /// The number of predecessors that are remembered, so that a late message of one of them does not open the session
 /// again.

@@ -14,8 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Ledger, Rules, Tenant, Timeouts};
 use crate::{
-    Caller, ClusterVersion, OperatorNote, ResourceName, Role, TenantName,
-    internal::{Answer, Refusal, ResourceKind},
+    Answer, Caller, ClusterVersion, Fact, OperatorNote, Refusal, ResourceKind, ResourceName, Role, TenantName,
 };
 
 /// The settings of the cluster. The log stores the position of the fields.
@@ -206,7 +205,7 @@ impl Ledger {
             return Err(Refusal::ResourceInUse { resource: resource.clone(), branches: self.unsettled_at(resource) });
         }
         self.replace_settings(wanted);
-        self.record_action(note, summary.to_owned());
+        self.record_action(note, summary.to_owned(), Some(Fact::SettingsChanged));
         Ok(())
     }
 

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use super::{Change, Ledger, OpenTransaction, Phase, Step};
 use crate::{
-    BranchId, BranchNumber, OperatorNote, Outcome, Reason, ReasonCode, Resolution, SettledItem, Settlement, StepKind,
-    Vote, Xid,
-    internal::{Answer, Refusal},
+    Answer, BranchId, BranchNumber, Fact, OperatorNote, Outcome, Reason, ReasonCode, Refusal, Resolution, Resolved,
+    SettledItem, Settlement, StepKind, Vote, Xid,
 };
 
 impl Ledger {
@@ -118,13 +117,19 @@ impl Ledger {
                     return Err(Refusal::NeedsForce { what });
                 }
                 let number = *delegate;
-                self.record_intervention(xid, note, format!("decided {xid} by force: {outcome}"));
+                self.record_intervention(
+                    xid,
+                    note,
+                    format!("decided {xid} by force: {outcome}"),
+                    Some(Resolved::Outcome),
+                );
                 self.override_delegate(BranchId { xid, number }, outcome);
                 self.decide(xid, outcome, Some(Reason::new(ReasonCode::Operator, note.to_string())), changes);
                 Ok(())
             }
             (Resolution::Decide(Outcome::Aborted), Phase::Active { .. } | Phase::Voting { .. }) => {
-                self.record_intervention(xid, note, format!("decided {xid}: {}", Outcome::Aborted));
+                let action = format!("decided {xid}: {}", Outcome::Aborted);
+                self.record_intervention(xid, note, action, Some(Resolved::Outcome));
                 self.decide(xid, Outcome::Aborted, Some(Reason::new(ReasonCode::Operator, note.to_string())), changes);
                 Ok(())
             }
@@ -174,7 +179,12 @@ impl Ledger {
             return Err(Refusal::NeedsForce { what });
         }
         let action = format!("settled branch {} of {}: {}", branch.number, branch.xid, settlement.name());
-        self.record_intervention(branch.xid, note, action);
+        self.record_intervention(
+            branch.xid,
+            note,
+            action,
+            Some(Resolved::Branch { number: branch.number, settlement }),
+        );
         if let Some(saga) = self.open.get_mut(&branch.xid).and_then(|open| Arc::make_mut(open).saga.as_mut())
             && (outcome == Outcome::Aborted || saga.kind(branch.number) == StepKind::Retriable)
         {
@@ -199,7 +209,7 @@ impl Ledger {
             return Err(Refusal::NeedsForce { what });
         }
         let was_in_doubt = open.is_in_doubt();
-        self.record_intervention(xid, note, format!("forgot {xid}"));
+        self.record_intervention(xid, note, format!("forgot {xid}"), None);
         self.end(xid, changes);
         self.update_in_doubt_count(xid, was_in_doubt);
         Ok(())
@@ -215,8 +225,14 @@ impl Ledger {
     }
 
     /// Records an operator's change of a transaction, with the transaction and in the audit.
-    pub(crate) fn record_intervention(&mut self, xid: Xid, note: &OperatorNote, action: String) {
-        self.record_action(note, action);
+    pub(crate) fn record_intervention(
+        &mut self,
+        xid: Xid,
+        note: &OperatorNote,
+        action: String,
+        resolved: Option<Resolved>,
+    ) {
+        self.record_action(note, action, resolved.map(|what| Fact::Resolved { xid, what }));
         let at = self.at;
         if let Some(open) = self.open.get_mut(&xid)
             && open.notes.len() < OpenTransaction::MAX_NOTES

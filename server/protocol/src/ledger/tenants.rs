@@ -5,10 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Ledger, Limit, Settings};
-use crate::{
-    Caller, NewBranch, ResourceName, Role, TenantName, Xid,
-    internal::{Answer, Refusal},
-};
+use crate::{Answer, Caller, NewBranch, Refusal, ResourceName, Role, TenantName, Xid};
 
 /// A group of clients whose transactions no other client sees.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

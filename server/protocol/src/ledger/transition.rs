@@ -1,10 +1,7 @@
 //! The state machine of a transaction: what each command does in each state. [`next_action`] is total, so every pair of
 //! state and command has a defined result.
 
-use crate::{
-    BranchNumber, Outcome, Vote,
-    internal::{Answer, Refusal},
-};
+use crate::{Answer, BranchNumber, Outcome, Refusal, Vote};
 
 /// The state of a transaction when a command for it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

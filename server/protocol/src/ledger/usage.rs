@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Ledger;
-use crate::{BranchId, ClusterVersion, Limit, NewBranch, ResourceName, TenantName, Xid, internal::Refusal};
+use crate::{BranchId, ClusterVersion, Limit, NewBranch, Refusal, ResourceName, TenantName, Xid};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Usage {

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    BranchId, Instruction, Ledger, LogTime, Xid,
-    internal::{Coordinator, Refusal, Reply, Request, StepNote},
-};
+use crate::{BranchId, Coordinator, Instruction, Ledger, LogTime, Refusal, Reply, Request, StepNote, Xid};
 
 /// Frozen branches that are remembered because they inquired. They only serve to alert operators.
 const MAX_INQUIRIES: usize = 10_000;

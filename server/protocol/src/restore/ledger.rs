@@ -17,8 +17,8 @@ use thiserror::Error;
 
 use super::thaw::Thawed;
 use crate::{
-    BranchNumber, Change, ClusterVersion, Key, Ledger, LogTime, OperatorNote, Outcome, Secret, Settings, State, Xid,
-    internal::{Answer, Command, Refusal},
+    Answer, BackupEnd, BranchNumber, Change, ClusterVersion, Command, Fact, Key, Ledger, LogTime, OperatorNote,
+    Outcome, Refusal, Secret, Settings, State, Xid, facts::with_backup_end,
 };
 
 /// How far a restore has come. The log stores the position of the variants.
@@ -60,13 +60,14 @@ pub struct RestorePlan {
     pub skew_ms: u64,
     pub secret: Secret,
     pub note: OperatorNote,
+    pub backup_end: Option<BackupEnd>,
 }
 
 impl RestorePlan {
     /// For a cluster that could decide until now.
     #[must_use]
     pub fn new(now_us: u64, secret: Secret, note: OperatorNote) -> Self {
-        Self { now_us, stopped_at: LogTime::from_millis(now_us / 1_000), skew_ms: 0, secret, note }
+        Self { now_us, stopped_at: LogTime::from_millis(now_us / 1_000), skew_ms: 0, secret, note, backup_end: None }
     }
 }
 
@@ -138,7 +139,8 @@ impl Ledger {
         self.secret = Some(plan.secret);
         self.replace_settings(Settings { tokens: BTreeMap::new(), ..Settings::clone(&self.settings) });
         self.fence_sessions(incarnation);
-        self.record_action(&plan.note, action);
+        let note = plan.backup_end.map_or_else(|| plan.note.clone(), |end| with_backup_end(&plan.note, end));
+        self.record_action(&note, action, plan.backup_end.map(Fact::Restored));
         self.actions.clear();
         Ok(self)
     }
@@ -201,6 +203,7 @@ impl Ledger {
             Command::Enlist { xid, .. }
             | Command::Prepare { xid, .. }
             | Command::Abort { xid, .. }
+            | Command::CheckOrigins { xid, .. }
             | Command::PresumeAbort { xid }
             | Command::Resolve { xid, .. }
             | Command::Forget { xid, .. } => self.is_held(*xid),
@@ -258,7 +261,7 @@ impl Ledger {
         self.check_stage(stage).map_err(|_| Refusal::Closed)?;
         let Some(restore) = self.restored.as_mut().filter(|restore| restore.stage < stage) else { return Ok(()) };
         Arc::make_mut(restore).stage = stage;
-        self.record_action(note, summary.to_owned());
+        self.record_action(note, summary.to_owned(), None);
         if stage == RestoreStage::Resumed {
             let decided = self.open.keys().copied().filter(|xid| !self.is_frozen(*xid));
             changes.extend(decided.filter_map(|xid| Some(Change::Decided { xid, outcome: self.outcome(xid)? })));

@@ -9,9 +9,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BranchId, BranchNumber, Change, Instruction, Key, Ledger, NewBranch, OperatorNote, Outcome, Phase, Reason,
-    ReasonCode, ResourceName, RestoreError, RestoreStage, Settlement, StepKind, TenantName, Vote, Xid,
-    internal::{Answer, Refusal},
+    Answer, BranchId, BranchNumber, Change, Instruction, Key, Ledger, NewBranch, OperatorNote, Outcome, Phase, Reason,
+    ReasonCode, Refusal, ResourceName, RestoreError, RestoreStage, Settlement, StepKind, TenantName, Vote, Xid,
 };
 
 /// What a resource shows of a branch. The log stores the position of the variants.
@@ -213,7 +212,7 @@ impl Ledger {
         }
         let adopted = self.adopt_branches(thaw, has_list);
         let how = if thaw.force { " by force" } else { "" };
-        self.record_intervention(xid, &thaw.note, format!("thawed {xid}{how}: {outcome}"));
+        self.record_intervention(xid, &thaw.note, format!("thawed {xid}{how}: {outcome}"), None);
 
         let restore = Arc::make_mut(self.restored.as_mut().expect("only a restored ledger passes the check"));
         restore.sagas.remove(&xid);

@@ -4,13 +4,12 @@
 //! the log. The log then shows since when a timer runs, and whether a web service may have been called.
 
 use crate::{
-    BranchId, Ledger, LogTime, OpenTransaction, Outcome, Reason, ResourceName, Settlement, StepKind, StepOutput, Vote,
-    Xid,
+    BranchId, Coordinator, Effect, Ledger, LogTime, OpenTransaction, Outcome, Reason, ResourceName, Settlement,
+    StepKind, StepOutput, Vote, Xid,
     coordinator::{
         progress::{BranchVote, TxnProgress},
         timers::Timers,
     },
-    internal::{Coordinator, Effect},
     parse_duration,
     resource::ResourceKind,
 };

@@ -9,10 +9,10 @@
 
 use super::built_in::settlement_without_call;
 use crate::{
-    BranchId, BranchNumber, CallToken, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, ReplyWhen,
-    RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
+    BranchId, BranchNumber, CallToken, Command, Coordinator, Effect, Ledger, LogTime, OpenTransaction, Outcome,
+    Parking, Phase, Reason, Recorded, Refusal, Reply, ReplyWhen, RetryPolicy, SagaPlan, SettledItem, Settlement,
+    StepKind, StepNote, StepResult, TenantName, Vote, Xid,
     coordinator::{outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall, proposals::Pending},
-    internal::{Command, Coordinator, Effect, Parking, Refusal, Reply, StepNote},
     resource::ResourceKind,
 };
 

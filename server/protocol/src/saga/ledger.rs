@@ -4,10 +4,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    BranchId, BranchNumber, Change, ClusterVersion, Key, Ledger, Limit, OpenTransaction, Outcome, Phase, Reason,
-    ReasonCode, Saga, SagaPlan, Settlement, Step, StepKind, StepResult, TenantName, Xid,
+    Answer, BranchId, BranchNumber, Change, ClusterVersion, Key, Ledger, Limit, OpenTransaction, Outcome, Phase,
+    Reason, ReasonCode, Refusal, ResourceKind, Saga, SagaPlan, Settlement, Step, StepKind, StepResult, TenantName, Xid,
     formats::digest::plan_digest,
-    internal::{Answer, Refusal, ResourceKind},
     ledger::{
         bucket::Extra,
         transition::{Action, Input, ListMatch, next_action},

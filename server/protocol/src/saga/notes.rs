@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BranchId, BranchNumber, Ledger, LogTime, Phase, Remark, SagaRecord, StepKind, internal::Command};
+use crate::{BranchId, BranchNumber, Command, ErrorKind, Ledger, LogTime, Phase, Remark, SagaRecord, StepKind};
 
 /// The log stores variants by position: add new ones at the end. Except for the last two, the first note of each kind stands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +92,22 @@ pub enum AtAbort {
 }
 
 impl Skip {
+    #[must_use]
+    pub fn error_kind(self) -> ErrorKind {
+        match self {
+            Self::NeverSent => ErrorKind::NeverSent,
+            Self::MayHaveHappened => ErrorKind::MayHaveHappened,
+            Self::NoUndo => ErrorKind::NoUndo,
+            Self::OnlyRead => ErrorKind::OnlyRead,
+        }
+    }
+
+    /// None for the kinds of other errors.
+    #[must_use]
+    pub fn from_error_kind(kind: ErrorKind) -> Option<Self> {
+        Self::ALL.into_iter().find(|skip| skip.error_kind() == kind)
+    }
+
     pub const ALL: [Self; 4] = [Self::NeverSent, Self::MayHaveHappened, Self::NoUndo, Self::OnlyRead];
 
     #[must_use]

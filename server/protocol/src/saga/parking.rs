@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use super::notes::{Parking, StepNote, StepNotes};
 use crate::{
-    BranchId, BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Remark, Xid,
+    BranchId, BranchNumber, Coordinator, Effect, Ledger, LogTime, OpenTransaction, Phase, Remark, Xid,
     coordinator::progress::ParticipantCall,
-    internal::{Coordinator, Effect},
 };
 
 impl Parking {

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BranchNumber, ClusterVersion, Key, LogTime, NewBranch, RetryPolicy, Rules, Settlement, StepKind, StepOutput,
-    branch_map::BranchMap, internal::Refusal,
+    BranchNumber, ClusterVersion, Key, LogTime, NewBranch, Refusal, RetryPolicy, Rules, Settlement, StepKind,
+    StepOutput, branch_map::BranchMap,
 };
 
 /// A saga as its client submits it.

@@ -1,8 +1,7 @@
 //! The reason for a saga's abort names the step that has refused. The step itself keeps its own words.
 
 use crate::{
-    BranchNumber, ClusterVersion, Ledger, OpenTransaction, Reason, ReasonCode, ResourceName, Xid,
-    internal::ResourceKind,
+    BranchNumber, ClusterVersion, Ledger, OpenTransaction, Reason, ReasonCode, ResourceKind, ResourceName, Xid,
 };
 
 /// The source code of an abort whose pivot was fenced before any request.

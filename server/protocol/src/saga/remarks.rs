@@ -7,12 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::notes::{Skip, StepNote};
 use crate::{
-    BranchId, BranchNumber, Change, EndedTransaction, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode,
-    Settings, StepKind, Xid,
-    internal::{Claim, Entry},
-    ledger::xid_map::XidMap,
-    resource::ResourceKind,
-    shorten,
+    BranchId, BranchNumber, Change, Claim, EndedTransaction, Entry, Ledger, LogTime, OpenTransaction, Phase, Reason,
+    ReasonCode, Settings, StepKind, Xid, ledger::xid_map::XidMap, resource::ResourceKind, shorten,
 };
 
 /// The log stores variants by position: add new ones at the end.
@@ -22,16 +18,27 @@ pub enum Remark {
     /// The saga keeps its key after ABORTED too. It is in the entry that submits the saga.
     KeepAborted,
     /// The branch was acknowledged without proof of how it has ended.
-    PresumedDone { number: BranchNumber },
+    PresumedDone {
+        number: BranchNumber,
+    },
     /// The call that does a step, or the one that `settles` it: an undo or a confirm. Outside of a saga, it is a commit or
     /// rollback that failed with an error that may mean the opposite.
-    Call { number: BranchNumber, settles: bool, call: StepCall },
+    Call {
+        number: BranchNumber,
+        settles: bool,
+        call: StepCall,
+    },
     /// The beginning of a result, which has `bytes` in all. Its vote missed the log, because the saga was aborted.
-    Result { number: BranchNumber, start: Box<[u8]>, bytes: usize },
-    #[doc(hidden)]
-    Note { number: BranchNumber, note: Arc<StepNote> },
+    Result {
+        number: BranchNumber,
+        start: Box<[u8]>,
+        bytes: usize,
+    },
+    Note {
+        number: BranchNumber,
+        note: Arc<StepNote>,
+    },
     /// It counts only in the entry that begins the transaction.
-    #[doc(hidden)]
     Claim(Claim),
 }
 

@@ -14,7 +14,7 @@ use std::{
 use elsa::sync::FrozenBTreeMap;
 
 use super::{Body, Sealable, Sealed, TableId, table::Block};
-use crate::{Key, Ledger, Xid, internal::Command};
+use crate::{Command, Key, Ledger, Xid};
 
 /// Blocks of one kind that stay in memory after their use, by default.
 pub const CACHED_BLOCKS: usize = 32;
@@ -156,6 +156,7 @@ impl Prefetch {
             Command::Enlist { xid, .. }
             | Command::Prepare { xid, .. }
             | Command::Abort { xid, .. }
+            | Command::CheckOrigins { xid, .. }
             | Command::PresumeAbort { xid }
             | Command::Resolve { xid, .. }
             | Command::Forget { xid, .. }

@@ -1,8 +1,8 @@
 //! Which branches a transaction has.
 
 use verdict_protocol::{
-    ClusterId, Instruction, Ledger, Outcome, ReasonCode, Rules, Secret, SettledItem, Settlement, State,
-    internal::{Command, Refusal},
+    ClusterId, Command, Instruction, Ledger, Outcome, ReasonCode, Refusal, Rules, Secret, SettledItem, Settlement,
+    State,
 };
 
 use crate::support::*;

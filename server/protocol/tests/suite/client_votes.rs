@@ -1,9 +1,8 @@
 //! Branches that the client prepares and settles itself, and the credentials that this takes.
 
 use verdict_protocol::{
-    BranchId, ClientVote, CoordinatorStats, Credential, Ledger, ListedBranch, Outcome, Secret, Settlement, State,
-    StepOutput, Xid,
-    internal::{Refusal, Reply, Request},
+    BranchId, ClientVote, CoordinatorStats, Credential, Ledger, ListedBranch, Outcome, Refusal, Reply, Request, Secret,
+    Settlement, State, StepOutput, Xid,
 };
 
 use crate::support::*;

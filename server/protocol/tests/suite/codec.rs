@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use verdict_protocol::{
-    ClusterVersion, DecodeError, DecodedSnapshot, RestoreStage,
-    internal::{Command, Entry, Refusal, VersionedEntry, decode_response, encode_response},
+    ClusterVersion, Command, DecodeError, DecodedSnapshot, Entry, Refusal, RestoreStage, VersionedEntry,
+    decode_response, encode_response,
 };
 
 use crate::{properties::commands, support::*};

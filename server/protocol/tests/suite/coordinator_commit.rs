@@ -1,8 +1,8 @@
 //! The effects of the leading coordinator while nothing fails.
 
 use verdict_protocol::{
-    Anomaly, CoordinatorStats, Instruction, Ledger, Outcome, Settlement, StepOutput,
-    internal::{Command, Effect, Event, Refusal, Reply, Request},
+    Anomaly, Command, CoordinatorStats, Effect, Event, Instruction, Ledger, Outcome, Refusal, Reply, Request,
+    Settlement, StepOutput,
 };
 
 use crate::support::*;

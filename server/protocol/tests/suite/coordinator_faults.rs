@@ -1,9 +1,9 @@
 //! The effects of the leading coordinator when something fails: deadlines, retries, lost messages, new leaders.
 
 use verdict_protocol::{
-    COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS, CoordinatorStats, FIRST_RETRY_MS, KEEP_EARLY_VOTES_MS, LogTime,
-    MAX_RETRY_MS, Outcome, ProposalId, Reason, ReasonCode, StepOutput,
-    internal::{Command, Effect, Event, Reply, Request},
+    COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS, CallFailure, Command, CoordinatorStats, Effect, Event,
+    FIRST_RETRY_MS, KEEP_EARLY_VOTES_MS, LogTime, MAX_RETRY_MS, Outcome, ProposalId, Reason, ReasonCode, Reply,
+    Request, StepOutput,
 };
 
 use crate::support::*;
@@ -18,7 +18,7 @@ fn wake_at(effects: &[Effect]) -> Option<LogTime> {
 
 /// The events for a prepare and an outcome that could not be delivered to a branch.
 fn unreachable(number: u32) -> (Event, Event) {
-    let (branch, error) = (branch(xid(1), number), "connection refused".to_owned());
+    let (branch, error) = (branch(xid(1), number), CallFailure::other("connection refused"));
     (Event::PrepareFailed { branch, error: error.clone() }, Event::OutcomeNotDelivered { branch, error })
 }
 
@@ -104,6 +104,7 @@ fn calls_to_participants_are_retried_with_backoff() {
         Request::Commit {
             xid: x,
             branches: listed(&[1]),
+            origins: Vec::new(),
             vote_timeout_ms: 9_000,
             delegate: None,
             session: None,
@@ -124,7 +125,7 @@ fn calls_to_participants_are_retried_with_backoff() {
         }
     }
     let blocker = leader.coordinator.blocker(branch(x, 1)).unwrap();
-    assert_eq!(blocker.error, "connection refused");
+    assert_eq!(blocker.error.text, "connection refused");
     assert!(blocker.failed > 3, "{blocker:?}");
     leader.replicate_vote(x, 1, PREPARED);
     let outcome = leader.outcome(x);
@@ -371,11 +372,11 @@ fn a_thousand_transactions_leave_no_state() {
     for n in 0..1_000 {
         let x = xid(n);
         leader.replicate_commit(n, x, listed(&[1, 2]));
-        leader.handle(Event::PrepareFailed { branch: branch(x, 1), error: "no".to_owned() });
+        leader.handle(Event::PrepareFailed { branch: branch(x, 1), error: CallFailure::other("no") });
         let mut votes = leader.receive_vote(x, 1, PREPARED);
         votes.extend(leader.receive_vote(x, 2, if n % 3 == 0 { REFUSED } else { PREPARED }));
         leader.apply(&votes);
-        leader.handle(Event::OutcomeNotDelivered { branch: branch(x, 1), error: "no".to_owned() });
+        leader.handle(Event::OutcomeNotDelivered { branch: branch(x, 1), error: CallFailure::other("no") });
         for number in [1, 2] {
             leader.replicate_ack(x, number);
         }

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use verdict_protocol::{
-    BranchId, CallToken, ClientVote, ClusterId, Conclusion, Ledger, ListedBranch, LogTime, NewBranch, Outcome,
-    ProposalId, Secret, Settings, Settlement, StepOutput, Timeouts, Vote, Xid,
-    internal::{Command, Coordinator, Effect, Entry, Event, Reply, Request, apply},
+    BranchId, CallToken, ClientVote, ClusterId, Command, Conclusion, Coordinator, Effect, Entry, Event, Ledger,
+    ListedBranch, LogTime, NewBranch, Outcome, ProposalId, Reply, Request, Secret, Settings, Settlement, StepOutput,
+    Timeouts, Vote, Xid, apply,
 };
 
 const START: LogTime = LogTime::from_millis(1_700_000_000_000);
@@ -145,12 +145,19 @@ impl Simulation {
         };
         let delegate = matches!(self.mode, CommitMode::LastResource | CommitMode::OnePhase).then_some(self.branches);
         let branches = (1..=self.branches).map(listed).collect();
-        let request =
-            Request::Commit { xid: xid(), branches, vote_timeout_ms: 60_000, delegate, session: None, tenant: None };
+        let request = Request::Commit {
+            xid: xid(),
+            branches,
+            origins: Vec::new(),
+            vote_timeout_ms: 60_000,
+            delegate,
+            session: None,
+            tenant: None,
+        };
         self.handle(Event::Request { token: CallToken(1), request });
     }
 
-    fn apply(&mut self, commands: Vec<Command>) -> Vec<verdict_protocol::internal::Answer> {
+    fn apply(&mut self, commands: Vec<Command>) -> Vec<verdict_protocol::Answer> {
         self.index += 1;
         let applied = apply(&mut self.ledger, self.index, &Entry { at: START, commands });
         self.handle(Event::Applied { changes: applied.changes });

@@ -1,8 +1,8 @@
 //! Delegation: one branch, the delegate, decides the transaction.
 
 use verdict_protocol::{
-    Change, Conclusion, Instruction, ListedBranch, NewBranch, Outcome, ReasonCode, State, Xid,
-    internal::{Command, Effect, Event, Refusal, Request},
+    CallFailure, Change, Command, Conclusion, Effect, Event, Instruction, ListedBranch, NewBranch, Outcome, ReasonCode,
+    Refusal, Request, State, Xid,
 };
 
 use crate::support::*;
@@ -88,6 +88,7 @@ fn commit_with_delegate(xid: Xid) -> Request {
     Request::Commit {
         xid,
         branches: listed(&[1, 2]),
+        origins: Vec::new(),
         vote_timeout_ms: 2_000,
         delegate: Some(2),
         session: None,
@@ -111,7 +112,7 @@ fn each_leader_asks_the_delegate_to_decide_and_fences_it_after_the_deadline() {
     let (mut next, at_once) = Leader::elected(leader.log.clone());
     assert_eq!(actions(at_once), [ask_to_decide(false)], "a new leader asks the delegate again");
     next.log.now = at(2_000);
-    next.handle(Event::PrepareFailed { branch: branch(x, 2), error: "down".to_owned() });
+    next.handle(Event::PrepareFailed { branch: branch(x, 2), error: CallFailure::other("down") });
     assert_eq!(actions(next.wake(2_100)), [ask_to_decide(true)], "after the deadline the delegate must not commit");
     let concluded = next.handle(Event::Concluded { branch: branch(x, 2), conclusion: Conclusion::Fenced(None) });
     let then = actions(next.apply(&concluded));

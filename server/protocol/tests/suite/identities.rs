@@ -1,11 +1,8 @@
 //! The identities of databases in the ledger.
 
 use verdict_protocol::{
-    ClusterVersion, ResourceName, Settings,
-    internal::{
-        Command, Entry, KnownIdentity, KnownServer, LostCommit, Refusal, ServerRecord, Survival, apply_versioned,
-        known_identity, losses,
-    },
+    ClusterVersion, Command, Entry, KnownIdentity, KnownServer, LostCommit, Refusal, ResourceName, ServerRecord,
+    Settings, Survival, apply_versioned, known_identity, losses,
 };
 
 use crate::support::*;

@@ -1,9 +1,6 @@
 //! Idempotency keys: one attempt at a time holds a key.
 
-use verdict_protocol::{
-    Outcome, Rules, State, Xid,
-    internal::{Command, Refusal},
-};
+use verdict_protocol::{Command, Outcome, Refusal, Rules, State, Xid};
 
 use crate::support::*;
 

@@ -2,10 +2,7 @@
 
 use std::time::Instant;
 
-use verdict_protocol::{
-    Ledger, Limit, NewBranch, Outcome, Rules, Settings,
-    internal::{Command, Refusal, Reply, Request},
-};
+use verdict_protocol::{Command, Ledger, Limit, NewBranch, Outcome, Refusal, Reply, Request, Rules, Settings};
 
 use crate::support::*;
 
@@ -113,7 +110,7 @@ fn a_snapshot_contains_settings_and_audit_and_keeps_the_names_of_unchanged_secti
 #[test]
 fn a_call_that_a_client_repeats_is_recorded_once() {
     let mut log = Log::new();
-    let retried = Command::Audit { note: operator_note(), action: "retried a transaction".to_owned() };
+    let retried = Command::Audit { note: operator_note(), action: "retried a transaction".to_owned(), fact: None };
     for (ms, recorded) in [(0, 1), (5_000, 1), (20_000, 2)] {
         log.advance_to(ms);
         log.apply_ok(retried.clone());
@@ -124,7 +121,7 @@ fn a_call_that_a_client_repeats_is_recorded_once() {
 #[test]
 fn the_ledger_keeps_the_latest_actions_and_whole_entries() {
     let mut log = Log::new();
-    let action = |name: u64| Command::Audit { note: operator_note(), action: name.to_string() };
+    let action = |name: u64| Command::Audit { note: operator_note(), action: name.to_string(), fact: None };
     for entry in 0..5_001 {
         let recorded = log.apply_all(vec![action(2 * entry), action(2 * entry + 1)]);
         assert_eq!(recorded.0, [Ok(()), Ok(())]);

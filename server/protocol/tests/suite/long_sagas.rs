@@ -1,9 +1,8 @@
 //! Postdated xids, and the remarks of entries.
 
 use verdict_protocol::{
-    ClusterId, ClusterVersion, Ledger, Outcome, Remark, RestoreStage, Rules, SagaPlan, Secret, Settings, State,
-    StepCall, Xid,
-    internal::{Answer, Command, Entry, Refusal, apply_versioned},
+    Answer, ClusterId, ClusterVersion, Command, Entry, Ledger, Outcome, Refusal, Remark, RestoreStage, Rules, SagaPlan,
+    Secret, Settings, State, StepCall, Xid, apply_versioned,
 };
 
 use crate::{

@@ -1,9 +1,6 @@
 //! What operators may decide, and what needs force.
 
-use verdict_protocol::{
-    Outcome, ReasonCode, Resolution, SettledItem, Settlement, State, Xid,
-    internal::{Command, Refusal},
-};
+use verdict_protocol::{Command, Outcome, ReasonCode, Refusal, Resolution, SettledItem, Settlement, State, Xid};
 
 use crate::support::*;
 

@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    BranchNumber, Conclusion, Instance, Key, ListedBranch, LogTime, NewBranch, Outcome, Resolution, Rules, SessionName,
-    SessionRef, Vote, Xid,
-    internal::{Command, Entry},
+    BranchNumber, Command, Conclusion, Entry, Instance, Key, ListedBranch, LogTime, NewBranch, Outcome, Resolution,
+    Rules, SessionName, SessionRef, Vote, Xid,
 };
 
 /// Everything that the log contains about one transaction.
@@ -169,6 +168,7 @@ impl Oracle {
             | Command::RecordClockOffset { .. } => return,
             Command::Submit { .. } => panic!("this model has no sagas"),
             Command::AbortAbandoned { .. }
+            | Command::CheckOrigins { .. }
             | Command::AdvanceRestore { .. }
             | Command::Thaw(_)
             | Command::SetVersion { .. }
@@ -205,6 +205,7 @@ impl Oracle {
             | Command::RecordIdentity { .. }
             | Command::RecordServer(_)
             | Command::RecordClockOffset { .. }
+            | Command::CheckOrigins { .. }
             | Command::AdvanceRestore { .. }
             | Command::Thaw(_)
             | Command::AbortAbandoned { .. }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use verdict_protocol::{
-    ClientVote, ClusterId, ClusterVersion, Conclusion, Instance, Instruction, Ledger, ListedBranch, NewBranch, Outcome,
-    Reason, ReasonCode, Resolution, Rules, Secret, SessionName, SessionRef, SettledItem, Settlement, State, Vote, Xid,
-    internal::{Command, Entry, apply},
+    ClientVote, ClusterId, ClusterVersion, Command, Conclusion, Entry, Instance, Instruction, Ledger, ListedBranch,
+    NewBranch, Outcome, Reason, ReasonCode, Resolution, Rules, Secret, SessionName, SessionRef, SettledItem,
+    Settlement, State, Vote, Xid, apply,
 };
 
 use crate::{oracle::Oracle, support::*};

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use verdict_protocol::{
-    ClusterVersion, DecodeError, DecodedSnapshot, Digester, Ledger, SnapshotError,
-    internal::{Command, Entry, Refusal, VersionedEntry, apply_versioned, encode_response},
+    ClusterVersion, Command, DecodeError, DecodedSnapshot, Digester, Entry, Ledger, Refusal, SnapshotError,
+    VersionedEntry, apply_versioned, encode_response,
 };
 
 use crate::support::*;

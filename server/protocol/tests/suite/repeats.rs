@@ -1,8 +1,8 @@
 //! Which request counts as a repeat of the one that holds its key.
 
 use verdict_protocol::{
-    ClusterVersion, Phase, Remark, SagaPlan, Xid,
-    internal::{Answer, Claim, Command, Entry, Refusal, Skip, StepNote, WorkDigest, apply_versioned},
+    Answer, Claim, ClusterVersion, Command, Entry, Phase, Refusal, Remark, SagaPlan, Skip, StepNote, WorkDigest, Xid,
+    apply_versioned,
 };
 
 use crate::{restore::saga, support::*};

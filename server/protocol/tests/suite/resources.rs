@@ -1,10 +1,7 @@
 //! The parser of addresses. The log stores addresses as text, so each must keep the meaning that releases gave it.
 
 use proptest::{prelude::*, sample::select, test_runner::RngSeed};
-use verdict_protocol::{
-    BuiltIn, ClusterVersion,
-    internal::{Endpoint, ResourceKind},
-};
+use verdict_protocol::{Endpoint, ResourceKind};
 
 /// Valid addresses and near misses are both frequent.
 fn address() -> impl Strategy<Value = String> {
@@ -39,9 +36,6 @@ proptest! {
         prop_assert_eq!(kind.xa_clients().is_some(), name == "xa");
         let is_built_in = ["web", "signal", "timer"].contains(&name);
         prop_assert_eq!(kind.is_built_in(), is_built_in);
-        prop_assert_eq!(BuiltIn::parse(&address).map(BuiltIn::name), is_built_in.then_some(name));
-        let is_new = is_built_in || name == "xa" || kind.confirmed_identity().is_some();
-        prop_assert_eq!(kind.first_version() > ClusterVersion::V4, is_new);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Backups, the frozen window of a restored ledger, and thawing.
 
 use verdict_protocol::{
-    Backup, ClusterVersion, Conclusion, Evidence, Instance, Instruction, Ledger, LogTime, Outcome, PlannedStep, Reason,
-    ReasonCode, ReplyWhen, Resolution, RestoreError, RestorePlan,
+    Backup, ClusterVersion, Command, Conclusion, Effect, Entry, Event, Evidence, Instance, Instruction, Ledger,
+    LogTime, Outcome, PlannedStep, Reason, ReasonCode, Refusal, Reply, ReplyWhen, Request, Resolution, RestoreError,
+    RestorePlan,
     RestoreStage::{self, Closed, Paused, Released, Resumed},
     Role, Rules, SagaPlan, Secret, SessionName, SessionRef, State, StepKind, StepOrder, Thaw, Token, Xid,
-    internal::{Command, Effect, Entry, Event, Refusal, Reply, Request, apply_versioned},
+    apply_versioned,
 };
 
 use crate::support::*;

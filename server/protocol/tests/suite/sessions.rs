@@ -1,9 +1,8 @@
 //! Sessions: one instance of a program at a time may use a session, and its predecessors are fenced.
 
 use verdict_protocol::{
-    CallToken, CoordinatorStats, Instance, ListedBranch, Outcome, ReasonCode, Rules, SessionName, SessionRef, State,
-    Xid,
-    internal::{Command, Effect, Event, Refusal, Reply, Request},
+    CallToken, Command, CoordinatorStats, Effect, Event, Instance, ListedBranch, Outcome, ReasonCode, Refusal, Reply,
+    Request, Rules, SessionName, SessionRef, State, Xid,
 };
 
 use crate::support::*;

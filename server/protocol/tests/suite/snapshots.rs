@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use verdict_protocol::{DecodedSnapshot, Outcome, SnapshotError, internal::Command};
+use verdict_protocol::{Command, DecodedSnapshot, Outcome, SnapshotError};
 
 use crate::support::*;
 

@@ -1,10 +1,10 @@
 //! Short constructors for commands and effects, a ledger with its own log, and a leading coordinator.
 
 use verdict_protocol::{
-    BranchId, CallToken, Change, ClientVote, ClusterId, ClusterVersion, DecodedSnapshot, Key, Ledger, ListedBranch,
-    LogTime, NewBranch, OperatorNote, Outcome, ProposalId, Reason, ReasonCode, Recorded, Rules, Secret, Settings,
-    SettledItem, Settlement, StepOutput, Timeouts, Vote, Xid,
-    internal::{Answer, Command, Coordinator, Effect, Entry, Event, Reply, Request, VersionedEntry, apply},
+    Answer, BranchId, CallToken, Change, ClientVote, ClusterId, ClusterVersion, Command, Coordinator, DecodedSnapshot,
+    Effect, Entry, Event, Key, Ledger, ListedBranch, LogTime, NewBranch, OperatorNote, Outcome, ProposalId, Reason,
+    ReasonCode, Recorded, Reply, Request, Rules, Secret, Settings, SettledItem, Settlement, StepOutput, Timeouts,
+    VersionedEntry, Vote, Xid, apply,
 };
 
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
@@ -209,7 +209,15 @@ impl Leader {
     pub(crate) fn commit(&mut self, token: u64, xid: Xid, branches: Vec<ListedBranch>) -> Vec<Effect> {
         self.request(
             token,
-            Request::Commit { xid, branches, vote_timeout_ms: 2_000, delegate: None, session: None, tenant: None },
+            Request::Commit {
+                xid,
+                branches,
+                origins: Vec::new(),
+                vote_timeout_ms: 2_000,
+                delegate: None,
+                session: None,
+                tenant: None,
+            },
         )
     }
 

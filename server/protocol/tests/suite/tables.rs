@@ -12,12 +12,9 @@ use std::{
 use bytes::Bytes;
 use proptest::prelude::*;
 use verdict_protocol::{
-    Backup, ClusterVersion, DecodedSnapshot, Digester, Key, Ledger, Limit, Outcome, RestorePlan, Rules, Secret, Tenant,
-    TenantName, Xid,
-    internal::{
-        CACHED_BLOCKS, Command, Entry, Prefetch, Source, Unloading, VersionedEntry, add_tables, apply_versioned,
-        finish_reads, has_expired_tables, is_table, open_backup, write_backup,
-    },
+    Backup, CACHED_BLOCKS, ClusterVersion, Command, DecodedSnapshot, Digester, Entry, Key, Ledger, Limit, Outcome,
+    Prefetch, RestorePlan, Rules, Secret, Source, Tenant, TenantName, Unloading, VersionedEntry, Xid, add_tables,
+    apply_versioned, finish_reads, has_expired_tables, is_table, open_backup, write_backup,
 };
 
 use crate::{releases, support::*};

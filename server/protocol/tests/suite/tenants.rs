@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    Caller, Limit, Outcome, Role, SessionName, Settings, Tenant, TenantName, Token, Xid,
-    internal::{Command, Refusal},
+    Caller, Command, Limit, Outcome, Refusal, Role, SessionName, Settings, Tenant, TenantName, Token, Xid,
 };
 
 use crate::support::*;

@@ -1,9 +1,9 @@
 //! Log time: deadlines, expiry of transactions (the horizon), and clocks that are wrong.
 
 use verdict_protocol::{
-    Change, ClusterId, ClusterVersion, Instruction, Ledger, ListedBranch, LogClock, LogTime, NewBranch, Outcome, Phase,
-    ReasonCode, Secret, SettledItem, Settlement, State, Xid,
-    internal::{Command, Entry, Event, Refusal, Reply, Request, VersionedEntry, apply_versioned},
+    Change, ClusterId, ClusterVersion, Command, Entry, Event, Instruction, Ledger, ListedBranch, LogClock, LogTime,
+    NewBranch, Outcome, Phase, ReasonCode, Refusal, Reply, Request, Secret, SettledItem, Settlement, State,
+    VersionedEntry, Xid, apply_versioned,
 };
 
 use crate::support::*;
@@ -348,6 +348,7 @@ fn an_xid_that_was_reported_as_expired_stays_expired_when_the_clocks_of_a_young_
     let commit = Request::Commit {
         xid: x,
         branches: branches.clone(),
+        origins: Vec::new(),
         vote_timeout_ms: 1_000,
         delegate: None,
         session: None,

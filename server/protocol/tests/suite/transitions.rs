@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use verdict_protocol::{
-    ClusterVersion, Conclusion, Instance, Ledger, NewBranch, Outcome, Reason, ReasonCode, SessionName, SessionRef,
-    Settlement, Step, TenantName, Transition, Xid,
-    internal::{self, Applied, Command, Entry},
+    self as protocol, Applied, ClusterVersion, Command, Conclusion, Entry, Instance, Ledger, NewBranch, Outcome,
+    Reason, ReasonCode, SessionName, SessionRef, Settlement, Step, TenantName, Transition, Xid,
 };
 
 use crate::{properties, support::*};
 
 fn apply(log: &mut Log, commands: Vec<Command>) -> Applied {
     log.index += 1;
-    internal::apply(&mut log.ledger, log.index, &Entry { at: log.now, commands })
+    protocol::apply(&mut log.ledger, log.index, &Entry { at: log.now, commands })
 }
 
 fn steps(log: &mut Log, commands: Vec<Command>) -> Vec<Step> {
@@ -215,7 +214,7 @@ proptest! {
         for (place, entry) in entries.iter().enumerate() {
             let index = place as u64 + 1;
             let decoded = stored(ClusterVersion::V4, entry.clone()).entry;
-            prop_assert_eq!(internal::apply(&mut one, index, entry), internal::apply(&mut other, index, &decoded));
+            prop_assert_eq!(protocol::apply(&mut one, index, entry), protocol::apply(&mut other, index, &decoded));
             if cuts.contains(&place) {
                 other = restore(sections(&other));
             }
@@ -228,7 +227,7 @@ proptest! {
         let mut last: BTreeMap<Xid, Step> = BTreeMap::new();
         let mut outcomes: BTreeMap<Xid, Outcome> = BTreeMap::new();
         for (entry, index) in properties::entries(history).iter().zip(1..) {
-            for Transition { xid, step, .. } in internal::apply(&mut ledger, index, entry).transitions {
+            for Transition { xid, step, .. } in protocol::apply(&mut ledger, index, entry).transitions {
                 prop_assert!(follows(last.get(&xid), &step), "{} {:?} after {:?}", xid, step, last.get(&xid));
                 if let Step::Decided { outcome, .. } = &step {
                     prop_assert_eq!(outcome.index(), index);

@@ -3,9 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use verdict_protocol::{
-    CallToken, CoordinatorStats, Instance, MAX_BURST, MAX_RESUMED, MAX_RETRY_MS, MAX_WAITING, Rules, SessionName,
-    SessionRef, Xid,
-    internal::{Command, Effect, Event, Refusal, Reply, Request},
+    CallFailure, CallToken, Command, CoordinatorStats, Effect, Event, Instance, MAX_BURST, MAX_RESUMED, MAX_RETRY_MS,
+    MAX_WAITING, Refusal, Reply, Request, Rules, SessionName, SessionRef, Xid,
 };
 
 use crate::support::*;
@@ -71,6 +70,7 @@ fn no_state_is_kept_for_an_instance_that_stops_waiting_for_its_session() {
     let commit = Request::Commit {
         xid: x,
         branches: listed(&[1]),
+        origins: Vec::new(),
         vote_timeout_ms: 2_000,
         delegate: None,
         session,
@@ -109,7 +109,7 @@ fn calls(effects: &[Effect]) -> Vec<Xid> {
 }
 
 fn not_asked(x: Xid) -> Event {
-    Event::PrepareFailed { branch: branch(x, 1), error: "the database is failing over".to_owned() }
+    Event::PrepareFailed { branch: branch(x, 1), error: CallFailure::other("the database is failing over") }
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn repeats_take_turns_within_a_budget_and_delay_neither_new_work_nor_the_repeat_
     let healthy = xid(500);
     assert_eq!(begin_many(&mut leader, 500..501), 1);
     assert_eq!(calls(&leader.replicate_vote(healthy, 1, PREPARED)), [healthy]);
-    leader.handle(Event::OutcomeNotDelivered { branch: branch(healthy, 1), error: "a deadlock".to_owned() });
+    leader.handle(Event::OutcomeNotDelivered { branch: branch(healthy, 1), error: CallFailure::other("a deadlock") });
     assert!(calls(&leader.wake(1_050)).contains(&healthy));
 }
 
@@ -176,6 +176,7 @@ fn a_branch_that_always_fails_does_not_delay_others() {
     let request = Request::Commit {
         xid: failing,
         branches: listed(&[1]),
+        origins: Vec::new(),
         vote_timeout_ms: 900_000,
         delegate: None,
         session: None,
@@ -241,7 +242,7 @@ fn an_abort_for_a_missing_vote_names_the_participants_last_error() {
     leader.replicate_commit(7, x, listed(&[1, 2]));
     leader.handle(not_asked(x));
     leader.log.now = at(MAX_RETRY_MS);
-    leader.handle(Event::PrepareFailed { branch: branch(x, 1), error: "no vote within 6ms".to_owned() });
+    leader.handle(Event::PrepareFailed { branch: branch(x, 1), error: CallFailure::other("no vote within 6ms") });
     let abort = leader.wake(MAX_RETRY_MS);
     let reason = abort.iter().find_map(|effect| match effect {
         Effect::Propose { commands, .. } => match &commands[..] {

@@ -1,8 +1,7 @@
 //! What votes do to a transaction.
 
 use verdict_protocol::{
-    Change, Instruction, Outcome, ReasonCode, SettledItem, Settlement, State,
-    internal::{Command, Refusal, VersionedEntry},
+    Change, Command, Instruction, Outcome, ReasonCode, Refusal, SettledItem, Settlement, State, VersionedEntry,
 };
 
 use crate::support::*;
@@ -213,10 +212,7 @@ fn a_transaction_with_a_heuristic_settlement_is_kept_for_operators() {
 
 #[test]
 fn only_a_transaction_that_waits_for_the_silent_application_is_aborted_as_abandoned() {
-    use verdict_protocol::{
-        ClusterVersion,
-        internal::{Entry, apply_versioned},
-    };
+    use verdict_protocol::{ClusterVersion, Entry, apply_versioned};
     let (x, aborted) = (xid(1).marked(), Some(Outcome::Aborted));
     for (version, xid, before, outcome) in [
         (ClusterVersion::V6, x, None, aborted),

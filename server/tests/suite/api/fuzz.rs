@@ -8,14 +8,12 @@ use http::StatusCode;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use serde_json::{Value, value::RawValue};
 use verdict_client::{BranchId, LogTime, Xid};
-use verdict_participant::NotAnswered;
-use verdict_protocol::{
-    Backup, DecodedSnapshot, Ledger, OperatorNote, RestorePlan, Secret, StepResult, internal::is_table,
-};
-use verdict_server::{
+use verdict_engine::{
     WebReply, WebStep,
     internal::{self, Answers, Shape, Target, WebClient, WebRequest, WebRules, check_references},
 };
+use verdict_participant::NotAnswered;
+use verdict_protocol::{Backup, DecodedSnapshot, Ledger, OperatorNote, RestorePlan, Secret, StepResult, is_table};
 
 use crate::support::{Cluster, commit, http, name, repetitions};
 

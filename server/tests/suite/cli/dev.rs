@@ -199,8 +199,14 @@ async fn its_data_stays_while_a_branch_is_prepared() {
     let resource = format!("bank=postgres://postgres@127.0.0.1:{}/postgres", server.port);
     let dev = Dev::start(folder.path(), &["--resource", &resource]);
     let verdict = Verdict::new(Options::new([format!("127.0.0.1:{}", dev.port)])).unwrap();
-    let cluster = hex::encode(verdict.cluster_status().await.unwrap().cluster.unwrap().0);
     let transaction = verdict.begin(Duration::from_secs(60)).await.unwrap();
+    // A follower may not have applied the first entries yet.
+    let cluster = loop {
+        match verdict.cluster_status().await.unwrap().cluster {
+            Some(cluster) => break hex::encode(cluster.0),
+            None => tokio::time::sleep(Duration::from_millis(20)).await,
+        }
+    };
     let prepare = format!("BEGIN; PREPARE TRANSACTION 'verdict:{cluster}:{}:1'", transaction.xid());
     server.superuser("postgres").await.batch_execute(&prepare).await.unwrap();
     assert_eq!(dev.interrupt(), Some(0));

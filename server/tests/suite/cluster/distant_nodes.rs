@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{sleep, timeout};
 use verdict_client::{Options, Outcome, ResourceName, Verdict};
+use verdict_engine::{GrpcTransport, Participants, Transport};
 use verdict_participant::ResourceManager;
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
-use verdict_server::{GrpcTransport, Participants, Transport};
 
 use crate::support::{LocalNode, MAX_WAIT, free_addresses};
 

@@ -14,16 +14,16 @@ use std::{
 use bytes::Bytes;
 use tokio::time::sleep;
 use verdict_client::{Outcome, ResourceName, SagaStep, Verdict};
+use verdict_engine::{
+    AppendObserver, DatabaseOptions, Environment, Options, ParticipantAddress, Participants, Transport, WebReply,
+    WebService, WebStep, internal::panics,
+};
 use verdict_participant::{
     NotAnswered, ResourceManager,
     xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, XaDatabase, XaOutcome},
 };
 use verdict_protocol::ClusterId;
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{
-    AppendObserver, DatabaseOptions, Environment, Options, ParticipantAddress, Participants, Transport, WebReply,
-    WebService, WebStep, internal::panics,
-};
 
 use crate::support::{LocalNode, MAX_WAIT, free_addresses, name, stdout, verdict};
 

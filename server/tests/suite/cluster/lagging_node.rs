@@ -16,9 +16,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 use verdict_client::{Options, ResourceName, Verdict};
+use verdict_engine::{GrpcTransport, Participants, Transport};
 use verdict_participant::ResourceManager;
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
-use verdict_server::{GrpcTransport, Participants, Transport};
 
 use crate::support::{LocalNode, MAX_WAIT, free_addresses, stdout, verdict};
 

@@ -142,9 +142,9 @@ async fn tenants_do_not_see_each_other_and_have_quotas() {
     let refused = booking.commit().await.unwrap_err();
     assert!(refused.to_string().contains("there is no resource seats"), "{refused}");
     let refused =
-        bank.check_database(&name("seats"), "", "", verdict_client::AgentPlace::Participant).await.unwrap_err();
+        bank.check_database(&name("seats"), "", "", "", verdict_client::AgentPlace::Participant).await.unwrap_err();
     assert_eq!(refused.code(), Some(RefusalCode::UnknownResource), "{refused}");
-    checkout.check_database(&name("seats"), "", "", verdict_client::AgentPlace::Participant).await.unwrap();
+    checkout.check_database(&name("seats"), "", "", "", verdict_client::AgentPlace::Participant).await.unwrap();
 
     let quick = checkout.with_deadline(Duration::from_secs(1));
     quick.begin(Duration::from_secs(60)).await.unwrap();

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
+use verdict_node::PROGRAM;
 use verdict_raft_log::files::{RealDisk, SnapshotStore};
-use verdict_server::PROGRAM;
 
 use crate::support::{Cluster, MAX_WAIT, commit, http, stderr, stdout, verdict};
 

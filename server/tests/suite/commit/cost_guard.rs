@@ -18,11 +18,11 @@ use tokio::{
     runtime::Builder,
 };
 use verdict_client::{Options, Outcome, Verdict, Voted};
+use verdict_engine::ParticipantAddress;
 use verdict_participant::{
     mysql::{self, Mysql, mysql_async::prelude::Queryable as _},
     postgres::{self, Postgres},
 };
-use verdict_server::ParticipantAddress;
 use verdict_testkit::{
     mariadb::MariaDb,
     postgres::{APP, PostgresServer},

@@ -10,4 +10,5 @@ mod late_messages;
 mod leader_killed;
 mod operators;
 mod previews;
+mod services;
 mod sessions;

@@ -56,7 +56,7 @@ async fn a_copy_of_the_database_is_refused_before_prepare_and_a_restart_is_not()
     // The leader answers `unchecked` until it has connected again.
     let is_checked = async || {
         let answer =
-            verdict.check_database(&name("bank"), "", "", verdict_client::AgentPlace::Participant).await.unwrap();
+            verdict.check_database(&name("bank"), "", "", "", verdict_client::AgentPlace::Participant).await.unwrap();
         matches!(answer, DatabaseCheck::Mismatch(_))
     };
     cluster.wait_until("the leader reads the database", is_checked).await;
@@ -86,7 +86,7 @@ async fn work_goes_on_if_the_leader_cannot_reach_the_database() {
     let cluster = start_cluster(server.file("dsn").as_ref()).await;
     let verdict = cluster.client();
     let answer = verdict
-        .check_database(&name("bank"), "bank", "a server", verdict_client::AgentPlace::Participant)
+        .check_database(&name("bank"), "bank", "a server", "", verdict_client::AgentPlace::Participant)
         .await
         .unwrap();
     assert!(matches!(&answer, DatabaseCheck::Unchecked(why) if why.contains("missing")), "{answer:?}");
@@ -98,7 +98,7 @@ async fn work_goes_on_if_the_leader_cannot_reach_the_database() {
     {
         assert_eq!(
             verdict
-                .check_database(&name(resource), database, "", verdict_client::AgentPlace::Participant)
+                .check_database(&name(resource), database, "", "", verdict_client::AgentPlace::Participant)
                 .await
                 .unwrap_err()
                 .code(),
@@ -134,8 +134,10 @@ async fn the_case_of_a_name_counts_where_it_counts_for_the_server() {
     for error in errors {
         assert!(error.contains(r#"to "Bank""#) && error.contains(r#"is "bank""#), "{error}");
     }
-    let answer =
-        verdict.check_database(&name("lenient"), "bank", "", verdict_client::AgentPlace::Participant).await.unwrap();
+    let answer = verdict
+        .check_database(&name("lenient"), "bank", "", "", verdict_client::AgentPlace::Participant)
+        .await
+        .unwrap();
     assert!(matches!(answer, DatabaseCheck::Mismatch(_)), "the leader reads the database: {answer:?}");
     open("lenient", &lenient).await.unwrap();
 }

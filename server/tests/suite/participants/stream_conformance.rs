@@ -10,20 +10,20 @@ use crate::support::{Effects as Ledger, LocalNode, name};
 use bytes::Bytes;
 use tokio::time::Instant;
 use verdict_client::{Options, ResourceName, Verdict, Vote};
+use verdict_engine::{GrpcTransport, ParticipantAddress, Transport};
 use verdict_participant::{
     ParticipantOptions, Participants, ResourceManager, StreamStatus,
     conformance::{self, Effects, Subject},
     memory::Memory,
 };
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{GrpcTransport, ParticipantAddress, Transport};
 
 /// Captures the object through which the node calls a participant with a stream.
 #[derive(Clone, Debug, Default)]
 struct CapturingTransport(Arc<Mutex<Option<Arc<dyn ResourceManager>>>>);
 
 impl Transport for CapturingTransport {
-    fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<verdict_server::Participants, String> {
+    fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<verdict_engine::Participants, String> {
         GrpcTransport::default().participants(resources)
     }
 

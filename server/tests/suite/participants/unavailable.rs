@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
 use verdict_client::{Outcome, ResourceName, Transaction};
+use verdict_engine::{GrpcTransport, ParticipantAddress, Transport};
 use verdict_participant::ResourceManager;
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{GrpcTransport, ParticipantAddress, Transport};
 
 use crate::support::{Cluster, LocalNode, RESOURCES, commit, name};
 
@@ -99,7 +99,7 @@ async fn the_reason_of_an_abort_contains_the_participants_error() {
 struct Isolated;
 
 impl Transport for Isolated {
-    fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<verdict_server::Participants, String> {
+    fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<verdict_engine::Participants, String> {
         // Nothing listens at port 9.
         let nowhere = resources.keys().map(|name| (name.clone(), "http://127.0.0.1:9".to_owned())).collect();
         GrpcTransport::default().participants(&nowhere)

@@ -64,7 +64,7 @@ async fn waiting_sagas_delay_no_session_take_no_room_from_other_work_and_cause_n
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_all_waiting_sagas_are_cancelled_no_timer_or_call_is_left() {
     let node = crate::support::LocalNode::start(|options, _| {
-        let kind = |address: &str| verdict_server::ParticipantAddress::Endpoint(address.to_owned());
+        let kind = |address: &str| verdict_engine::ParticipantAddress::Endpoint(address.to_owned());
         options.resources.extend(["signal", "timer"].map(|it| (crate::support::name(it), kind(it))));
     })
     .await;

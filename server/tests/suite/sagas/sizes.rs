@@ -10,11 +10,10 @@ use verdict_participant::{
     ParticipantOptions, Participants, Reservation, ResourceManager,
     memory::{Memory, MemoryService},
 };
-use verdict_server::ParticipantAddress;
 
 use crate::{
     sagas::basics::aborted,
-    support::{Cluster, LocalNode, http, name, stdout},
+    support::{Cluster, http, name, stdout},
 };
 
 const LONGEST: usize = StepOutput::MAX_RESULT;
@@ -143,33 +142,4 @@ async fn above_the_limit_on_open_bytes_new_work_is_refused_and_long_results_wait
     _ = full[0].cancel("enough").await.unwrap();
     let SagaOutcome::Committed(results) = late.outcome().await.unwrap() else { panic!("aborted") };
     assert_eq!(results.raw(2).unwrap().len(), LONGEST);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn before_the_upgrade_the_old_limits_hold_and_new_features_name_the_remedy() {
-    let node = LocalNode::start_at_version_4(|options, _| {
-        options.resources.insert(name("echo"), ParticipantAddress::Stream);
-    })
-    .await;
-    let verdict = Verdict::new(verdict_client::Options::new([node.address.clone()])).unwrap();
-    let _echo = attach_echo(&verdict);
-    let short = || echoes(&verdict, "key", ["x".to_owned()]);
-    for (saga, hint) in [
-        (echoes(&verdict, "", ["i".repeat(4_097)]), "4096 bytes in a payload"),
-        (short().time_limit(Duration::from_secs(7_200)), "cluster version 5"),
-        (short().keep_aborted(), "verdict cluster upgrade"),
-    ] {
-        let error = saga.run().await.unwrap_err();
-        assert!(error.to_string().contains(hint), "{error}");
-    }
-    assert!(matches!(short().run().await, Ok(SagaOutcome::Committed(_))));
-    let reason = aborted(echoes(&verdict, "", ["2000".to_owned()]).time_limit(Duration::from_secs(2)).run().await);
-    assert!(reason.text.contains("verdict cluster upgrade"), "{reason:?}");
-    for address in ["signal", "timer", "web", "xa"] {
-        let toml = format!("[resources]\necho = 'stream'\nnew = '{address}'");
-        let note = verdict_client::OperatorNote { who: "ada".to_owned(), why: "a test".to_owned() };
-        let wanted = verdict_client::ClusterSettings { toml, ..verdict.settings().await.unwrap() };
-        let error = verdict.change_settings(wanted, note, false).await.unwrap_err();
-        assert!(error.to_string().contains("verdict cluster upgrade"), "{error}");
-    }
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use tempfile::TempDir;
 use tonic::transport::{Server, server::TcpIncoming};
+use verdict_engine::{Environment, Node, Options};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{branches_server::BranchesServer, operator_server::OperatorServer, transactions_server::TransactionsServer},
 };
 use verdict_raft_log::NodeId;
-use verdict_server::{Compatibility, Environment, Node, Options};
 
 pub(crate) struct LocalNode {
     pub(crate) address: String,
@@ -23,26 +23,10 @@ impl LocalNode {
         Self::start_at(1, BTreeMap::from([(1, "127.0.0.1:0".to_owned())]), configure).await
     }
 
-    /// A cluster of one node that has not been upgraded to version 5.
-    pub(crate) async fn start_at_version_4(configure: impl FnOnce(&mut Options, &mut Environment)) -> Self {
-        let mut compatibility = Compatibility::default();
-        compatibility.initial_version = verdict_protocol::ClusterVersion::V4;
-        Self::start_with(1, BTreeMap::from([(1, "127.0.0.1:0".to_owned())]), compatibility, configure).await
-    }
-
     /// One node of a cluster whose nodes have these addresses.
     pub(crate) async fn start_at(
         number: u64,
-        nodes: BTreeMap<u64, String>,
-        configure: impl FnOnce(&mut Options, &mut Environment),
-    ) -> Self {
-        Self::start_with(number, nodes, Compatibility::default(), configure).await
-    }
-
-    async fn start_with(
-        number: u64,
         mut nodes: BTreeMap<u64, String>,
-        compatibility: Compatibility,
         configure: impl FnOnce(&mut Options, &mut Environment),
     ) -> Self {
         let data = tempfile::tempdir().unwrap();
@@ -53,7 +37,7 @@ impl LocalNode {
         let mut options = Options::new("test", NodeId(number), nodes);
         let mut environment = Environment::production(data.path()).unwrap();
         configure(&mut options, &mut environment);
-        let node = Node::start_with(options, compatibility, environment).await.unwrap();
+        let node = Node::start(options, environment).await.unwrap();
         let services = node.services();
         let router = Server::builder()
             .add_service(TransactionsServer::new(services.transactions()))
@@ -62,6 +46,7 @@ impl LocalNode {
             .add_service(BranchesServer::new(services.branches()))
             .add_service(OperatorServer::new(services.operator()))
             .add_service(verdict_proto::v1::cluster_server::ClusterServer::new(services.cluster()))
+            .add_service(verdict_proto::v1::doctor_server::DoctorServer::new(services.doctor(|| 0)))
             .add_service(PeerServer::new(services.peer()));
         drop(tokio::spawn(async move { router.serve_with_incoming(incoming).await.unwrap() }));
         Self { address, _data: data, node }

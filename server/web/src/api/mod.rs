@@ -26,7 +26,7 @@ use verdict_client::{
     BeginOnce, Branch, BranchId, CallError, Decision, Instruction, OperatorNote, RefusalCode, Settlement, Verdict,
     WatchQuery, wire::millis,
 };
-use verdict_protocol::{NewBranch, internal::branches_digest};
+use verdict_protocol::{NewBranch, branches_digest};
 
 use self::route::{Request, Route};
 use super::common::{

@@ -84,10 +84,11 @@ fn status(code: RefusalCode) -> StatusCode {
         | RefusalCode::Mismatch
         | RefusalCode::Undecided
         | RefusalCode::NeedsForce
+        | RefusalCode::Heuristic
         | RefusalCode::Fenced
         | RefusalCode::Outdated => StatusCode::CONFLICT,
         RefusalCode::Expired => StatusCode::GONE,
-        RefusalCode::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+        RefusalCode::Overloaded | RefusalCode::Frozen => StatusCode::TOO_MANY_REQUESTS,
     }
 }
 

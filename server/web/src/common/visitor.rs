@@ -6,6 +6,7 @@ use axum::{
     extract::FromRequestParts,
     http::{HeaderMap, StatusCode, header, request::Parts},
 };
+use cookie::Cookie;
 use verdict_admin::{
     connect::{ClientError, Target},
     outbox::Outbox,
@@ -135,8 +136,8 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     // HTTP/2 may send a header for each cookie, and those of other programs on this host may have any bytes.
     let cookies =
         headers.get_all(header::COOKIE).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
-    let mut cookies = cookies.filter_map(|cookie| std::str::from_utf8(cookie).ok());
-    cookies.find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))
+    let mut cookies = cookies.filter_map(|bytes| Cookie::parse(str::from_utf8(bytes).ok()?).ok());
+    cookies.find(|cookie| cookie.name() == name)?.value_raw()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use maud::html;
 use verdict_admin::views::audit::audit_view;
-use verdict_engine::DatabaseProblem;
+use verdict_client::ErrorKind;
 
 use super::{
     errors,
@@ -64,7 +64,7 @@ pub(super) async fn resources(page: Page) -> Html {
                                     td {
                                         @match (resource.reached, &resource.error) {
                                             (true, None) => { (badge("up")) }
-                                            (true, Some(error)) if is_unconfirmed(error) => {
+                                            (true, Some(error)) if resource.error_kind == ErrorKind::UnconfirmedIdentity => {
                                                 a href="/losses" { (badge("unconfirmed")) }
                                             }
                                             // It replies, but not with what is needed.
@@ -93,10 +93,6 @@ pub(super) async fn resources(page: Page) -> Html {
         }
     };
     Ok(show_page("Resources", &page, &body))
-}
-
-fn is_unconfirmed(error: &str) -> bool {
-    matches!(DatabaseProblem::parse(error), Some(DatabaseProblem::Unconfirmed(_)))
 }
 
 pub(super) async fn settings(page: Page) -> Html {

@@ -12,7 +12,6 @@ use verdict_telemetry::metrics::{Metrics, Sample};
 
 use super::{
     chart::curve,
-    errors,
     layout::{badge, link, number, show as show_page, span},
     page::{Html, Page},
 };
@@ -43,11 +42,7 @@ fn attention(summary: &Summary) -> Markup {
                 @for group in findings.chunk_by(|one, other| (one.is_urgent, &one.advice) == (other.is_urgent, &other.advice)) {
                     li class={ "notice " (if group[0].is_urgent { "bad" } else { "warn" }) } {
                         @for finding in group {
-                            @let short = errors::summarize(&finding.what);
-                            div.finding {
-                                a href=(finding.page) { (short) }
-                                @if short != finding.what { (errors::details(&finding.page, &finding.what)) }
-                            }
+                            div.finding { a href=(finding.page) { (finding.what) } }
                         }
                         p.note { (advice(&group[0].advice)) }
                     }

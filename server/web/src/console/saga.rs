@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use verdict_admin::views::{states::PIVOT_IS_DECIDING, transaction::TransactionView};
 use verdict_client::{SagaStatus, Signal, State};
-use verdict_protocol::internal::ResourceKind;
+use verdict_protocol::ResourceKind;
 
 use super::{
     page::{Failure, Form, Page, Query},

@@ -179,7 +179,7 @@ mod tests {
             branches: Vec::new(),
             results: Default::default(),
             operator_notes: Vec::new(),
-            words: Vec::new(),
+            is_frozen: false,
             results_dropped: false,
         };
         let picture = draw(&transaction, &events).into_string();

@@ -108,7 +108,6 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
         past_events(&page.visitor, WatchQuery { after: Some(0), xid: Some(xid), ..WatchQuery::default() }).await?;
     let steps: Vec<_> = events.events.iter().filter_map(EventView::transition).collect();
     let transaction = view(status);
-    // Nodes of earlier releases lack this call.
     let details = if transaction.state == "UNKNOWN" { None } else { page.visitor.cluster.saga_details(xid).await.ok() };
     let mut calls = details.as_ref().map(calls).unwrap_or_default();
     let is_saga = transaction.saga || !calls.is_empty() || steps.iter().any(|step| step.saga);
@@ -168,7 +167,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
     Ok(show_within(TRANSACTIONS, &title, &page, &body))
 }
 
-/// Empty for a reader, and if the leader runs an earlier release.
+/// Empty for a reader.
 async fn undo_requests(page: &Page, xid: Xid) -> Vec<UndoRequest> {
     if !page.summary.may_operate() {
         return Vec::new();

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use tonic::Request;
 use verdict_client::Clock as _;
+use verdict_engine::{Participants, Transport};
 use verdict_participant::{
     NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted, memory::MemoryManager,
 };
@@ -21,7 +22,6 @@ use verdict_raft_log::{
     LinkError, MessageKind, NodeId, PeerLink,
     files::{Disk, DiskFile, testing::Mount},
 };
-use verdict_server::{Participants, Transport};
 
 use super::{CLUSTER, NO, NoData, PARTICIPANTS, TrueClock, World};
 use crate::{
@@ -66,8 +66,16 @@ impl PeerLink for WatchedLinks {
     ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
         Box::pin(async move {
             let (cluster, wall_ms) = (Bytes::from_static(CLUSTER.as_bytes()), TrueClock.now().as_millis());
-            let message =
-                Message { cluster, from: self.node, to: to.0, kind: kind.into(), body, wall_ms, ..Message::default() };
+            let message = Message {
+                cluster,
+                from: self.node,
+                to: to.0,
+                kind: kind.into(),
+                body,
+                wall_ms,
+                highest_version: verdict_protocol::ClusterVersion::HIGHEST.number(),
+                ..Message::default()
+            };
             let (world, observed) = (Arc::clone(&self.world), self.world.observed.clone());
             observed.add(Observation::PeerMessage);
             let begin = move || {

@@ -59,6 +59,9 @@ pub(crate) fn unavailable(what: impl Into<String>, error: impl DriverError) -> N
             ": let the agent log in as the application's user, or grant it CONNECTION ADMIN (MySQL: CONNECTION_ADMIN)"
         }
         Some(NEEDS_PRIVILEGE | XAER_RMERR) => ": on MySQL the agent needs XA_RECOVER_ADMIN",
+        Some(TABLE_ACCESS_DENIED) => {
+            ": `verdict schema mariadb` prints Verdict's tables, and with `--grant USER` their privileges"
+        }
         Some(LOCK_WAIT_TIMEOUT | XA_RETRY) => BACKUP_ADVICE,
         _ => "",
     };

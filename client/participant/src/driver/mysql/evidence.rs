@@ -13,6 +13,8 @@ use crate::driver::{DriverError, Row};
 
 /// Set in the `connection_id` of a row that was written at the start of its branch. The session is then in the low bits.
 pub(crate) const EARLY: u64 = 1 << 62;
+/// The session in the row and in the payload of a branch that leaves its session when it is prepared.
+pub(crate) const DETACHED: u64 = 0;
 pub(crate) const SESSION_MASK: u64 = (1 << 40) - 1;
 
 pub(crate) const SCHEMA: &str = include_str!("../../mysql/verdict_branches.sql");
@@ -34,7 +36,8 @@ pub(crate) struct Holder {
     pub(crate) held: Duration,
     /// Whether that was at the start of the branch, and not when it was prepared.
     pub(crate) is_early: bool,
-    /// False if the server has been restarted since, in a later second: then the number may belong to another session.
+    /// False if the branch has left its session. Also if the server has been restarted since, in a later second: then the
+    /// number may belong to another session.
     pub(crate) is_current: bool,
 }
 
@@ -140,8 +143,9 @@ impl EvidenceTable {
         let is_early = holder & EARLY != 0;
         let holder = if is_early { holder & SESSION_MASK } else { holder };
         // This session prepares no branches.
-        let is_current =
-            Some(holder) != connection.session_id().map(u64::from) && prepared_at >= started_at(connection).await?;
+        let is_current = holder != DETACHED
+            && Some(holder) != connection.session_id().map(u64::from)
+            && prepared_at >= started_at(connection).await?;
         Ok(Some(Holder { connection: holder, held: Duration::from_millis(held_ms), is_early, is_current }))
     }
 }

@@ -117,10 +117,11 @@ impl<D: Driver> Finisher<'_, D> {
         if !self.recover(connection, name.cluster).await?.contains(&name.branch) {
             return Ok(Finished::NotPrepared);
         }
-        // MySQL lets a second statement wait behind the first, whatever its lock timeout.
+        // MySQL lets a second statement wait behind the first, whatever its lock timeout. MariaDB lists a branch
+        // before XA PREPARE has released it from its session, which is as dangerous as a disconnect.
         if let Some(state) = ending_state(connection, &xa_name).await? {
             return Err(NotAnswered::unavailable(format!(
-                "a session is ending it, in the state {state:?}{BACKUP_ADVICE}"
+                "a session is preparing or ending it, in the state {state:?}{BACKUP_ADVICE}"
             )));
         }
         if !detaches_prepared_branches(connection).await? {

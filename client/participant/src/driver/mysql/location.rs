@@ -20,7 +20,7 @@ pub(crate) async fn locate_after<C: MysqlConnection>(
     let (server, ignores_case) =
         rows.pop().and_then(|row| Some((row.parse(0)?, row.get(1)? == "1"))).unwrap_or_default();
     let database = connection.database().unwrap_or_default().to_owned();
-    Ok((Location { database, server, ignores_case }, rows))
+    Ok((Location { database, server, ignores_case, login: String::new() }, rows))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ pub(crate) mod kept_writes;
 pub(crate) mod location;
 pub(crate) mod name;
 mod procedures;
+mod release;
 mod session;
 pub(crate) mod settings;
 mod statements;
@@ -104,6 +105,7 @@ pub struct Resource<D> {
     has_table: Arc<OnceCell<()>>,
     locations: Arc<LocationCheck>,
     rollbacks: Arc<Rollbacks>,
+    release: Option<release::Release>,
 }
 
 impl<D: Driver> Resource<D> {
@@ -128,7 +130,16 @@ impl<D: Driver> Resource<D> {
         locations.check(&location).await?;
         let exists = table.create_unless_empty(&mut connection).await.map_err(Problem::Evidence)?;
         let has_table = Arc::new(OnceCell::new_with(exists.then_some(())));
-        Ok(Self { resource, cluster, driver, table, has_table, locations, rollbacks: Arc::default() })
+        Ok(Self {
+            resource,
+            cluster,
+            driver,
+            table,
+            has_table,
+            locations,
+            rollbacks: Arc::default(),
+            release: release::Release::of(&settings),
+        })
     }
 
     #[must_use]

@@ -28,10 +28,12 @@ use super::{
         OUT_OF_RANGE, QUERY_INTERRUPTED, READ_ONLY_TRANSACTION, conflict_code, error_code, is_not_prepared,
         is_refused_row, refusal, unavailable,
     },
+    evidence::DETACHED,
     kept_writes,
     location::locate_after,
     name::XaName,
     procedures,
+    release::Release,
 };
 use crate::{
     MAX_DEAD_CONNECTIONS, NotAnswered, Settled, Voted,
@@ -52,9 +54,11 @@ pub struct SessionBranch<D: Driver> {
     access: AccessMode,
     /// The connection's number on the server.
     connection: u32,
-    /// The server, if the cluster reads it in the vote.
-    server: Option<String>,
+    /// The server, which the vote names.
+    server: String,
     begun: Instant,
+    /// How the branch leaves its session at PREPARE, if it should and can.
+    release: Option<Release>,
     /// Set if its rollback has left changes.
     damage: OnceLock<&'static str>,
     state: Mutex<BranchState<D>>,
@@ -90,6 +94,10 @@ impl<D: Driver> SessionBranch<D> {
         transaction: &mut Transaction,
         access: AccessMode,
     ) -> Result<Arc<Self>, Problem<D::Error>> {
+        let shared = transaction.shared_session::<Self>(&database.resource);
+        if let Some(shared) = shared.filter(|it| it.access == AccessMode::ReadWrite || access == AccessMode::ReadOnly) {
+            return Ok(shared);
+        }
         if access == AccessMode::ReadWrite {
             database.create_table().await?;
         }
@@ -102,7 +110,8 @@ impl<D: Driver> SessionBranch<D> {
         };
         let is_named = access == AccessMode::ReadWrite && database.locations.name_for(transaction).is_some();
         let row = if is_named { format!("{}; ", database.table.insert(&xa_name, true)) } else { String::new() };
-        let (state, connection, server) = BranchState::begin(database, &begin, &row).await?;
+        let (state, connection, server) =
+            transaction.wait_for_pool(BranchState::begin(database, &begin, &row)).await.map_err(Problem::Enlist)??;
         // Add the branch only now: if beginning failed, the transaction can continue without it, or try again.
         transaction.add(database.resource.clone(), Bytes::new()).map_err(Problem::Enlist)?;
         let begun = Instant::now();
@@ -112,14 +121,16 @@ impl<D: Driver> SessionBranch<D> {
             xa_name,
             access,
             connection,
-            server: transaction.sends_origins().then_some(server),
+            server,
             begun,
+            release: database.release.filter(|_| transaction.is_called()),
             damage: OnceLock::new(),
             state: Mutex::new(state),
         });
         transaction
             .drive_locally(branch.number, Arc::clone(&branch_session) as Arc<dyn LocalBranch>)
             .map_err(Problem::Enlist)?;
+        transaction.share_session(&database.resource, &branch_session);
         Ok(branch_session)
     }
 
@@ -215,7 +226,15 @@ impl<D: Driver> SessionBranch<D> {
         if self.access == AccessMode::ReadWrite {
             let check = self.database.rollbacks.check(state.rollbacks_before);
             let insert = if state.has_row { String::new() } else { self.database.table.insert(name, false) + "; " };
-            let prepared = state.run_all(&format!("{check}{insert}XA END {name}; XA PREPARE {name}")).await;
+            let end = match self.release {
+                Some(release) => release.statements(&self.database.table, name),
+                None => format!("XA END {name}; XA PREPARE {name}"),
+            };
+            let rows = state.query_all(&format!("{check}{insert}{end}")).await;
+            if let (Some(_), Ok(Some(rows))) = (self.release, &rows) {
+                return self.vote_released(state, Release::has_happened(rows)).await;
+            }
+            let prepared = rows.map(|rows| rows.is_some());
             match prepared.as_ref().err().and_then(error_code) {
                 Some(READ_ONLY_TRANSACTION) => {}
                 Some(OUT_OF_RANGE) => {
@@ -229,6 +248,19 @@ impl<D: Driver> SessionBranch<D> {
         }
         let ended = state.run_all(&format!("XA END {name}")).await;
         self.vote(state, ended, BranchStage::ReadOnly).await
+    }
+
+    /// A branch that has stayed with its session must not reach the pool: a reset would lose its commit.
+    async fn vote_released(&self, state: &mut BranchState<D>, is_released: bool) -> Result<Voted, NotAnswered> {
+        if is_released {
+            state.stage = BranchStage::Detached;
+            return Ok(Voted::PREPARED);
+        }
+        if !self.finish(state, Outcome::Aborted).await? {
+            return Err(NotAnswered::unavailable(format!("{}: {} may be prepared", self.resource(), self.name)));
+        }
+        let text = format!("{}: the server has not released a prepared branch from its session", self.resource());
+        Ok(Voted::refused(Reason::refused(text, "", false)))
     }
 
     /// `next` is the stage if the statements have succeeded.
@@ -340,8 +372,8 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
 
     /// The connection's number, for operators, and its server. The agent reads the number from the branch's row.
     fn payload(&self) -> Option<Bytes> {
-        let server = self.server.as_ref().map(|server| format!("@{server}")).unwrap_or_default();
-        (self.access == AccessMode::ReadWrite).then(|| format!("{}{server}", self.connection).into())
+        let session = if self.release.is_some() { DETACHED } else { self.connection.into() };
+        (self.access == AccessMode::ReadWrite).then(|| format!("{session}@{}", self.server).into())
     }
 
     fn damage(&self) -> Option<&'static str> {

@@ -18,7 +18,7 @@ pub(crate) struct Version {
 const NAMES: &str = "'version', 'hostname', 'port', 'server_uid', 'server_uuid', 'read_only', 'innodb_force_recovery', \
                      'innodb_flush_log_at_trx_commit', 'innodb_read_only', 'sync_binlog', 'log_bin', 'tx_isolation', \
                      'transaction_isolation', 'innodb_lock_wait_timeout', 'wait_timeout', 'wsrep_on', \
-                     'rpl_semi_sync_master_enabled', 'rpl_semi_sync_source_enabled'";
+                     'rpl_semi_sync_master_enabled', 'rpl_semi_sync_source_enabled', 'xa_detach_on_prepare'";
 
 impl Settings {
     pub(crate) async fn read<C: MysqlConnection>(connection: &mut C) -> Result<Self, C::Error> {

@@ -51,7 +51,7 @@ pub(crate) async fn is_active<C: MysqlConnection>(connection: &mut C, id: u64) -
     Ok(!connection.rows(&look).await?.is_empty())
 }
 
-/// The state of a session that commits or rolls back the branch, if the server lists one. Drivers differ in how they
+/// The state of a session that prepares or ends the branch, if the server lists one. Drivers differ in how they
 /// write hexadecimal literals.
 pub(crate) async fn ending_state<C: MysqlConnection>(
     connection: &mut C,
@@ -59,7 +59,7 @@ pub(crate) async fn ending_state<C: MysqlConnection>(
 ) -> Result<Option<String>, NotAnswered> {
     let look = format!(
         "SELECT COALESCE(STATE, '') FROM information_schema.PROCESSLIST WHERE ID != CONNECTION_ID() \
-         AND UPPER(INFO) REGEXP 'XA (COMMIT|ROLLBACK) ..{gtrid}.{{3,5}}{bqual}'"
+         AND UPPER(INFO) REGEXP 'XA (PREPARE|COMMIT|ROLLBACK) ..{gtrid}.{{3,5}}{bqual}'"
     );
     let rows = connection.rows(&look).await.map_err(|error| unavailable("can't list the server's sessions", error))?;
     Ok(rows.first().map(|row| row.parse(0).unwrap_or_default()))

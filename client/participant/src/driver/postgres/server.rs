@@ -40,21 +40,23 @@ pub(super) struct Server {
 impl Server {
     /// `None` if a value is missing.
     pub(super) async fn read<C: Connection>(connection: &mut C) -> Result<Option<Arc<Self>>, C::Error> {
-        let query = format!("SELECT {STARTED}, {STARTED_MS}, {SYSTEM}, {TIMELINE}, current_database(), {SERVER}");
+        let query =
+            format!("SELECT {STARTED}, {STARTED_MS}, {SYSTEM}, {TIMELINE}, current_database(), {SERVER}, session_user");
         Ok(connection.rows(&query).await?.first().and_then(|row| {
-            let location = Location { database: row.parse(4)?, server: row.parse(5)?, ignores_case: false };
+            let location =
+                Location { database: row.parse(4)?, server: row.parse(5)?, ignores_case: false, login: row.parse(6)? };
             let (started, started_ms) = (row.parse(0)?, row.parse(1));
             Some(Arc::new(Self { started, started_ms, system: row.parse(2)?, timeline: row.parse(3)?, location }))
         }))
     }
 
     /// Statements whose only value is the evidence of the branch. They fail unless the assumptions hold.
-    pub(super) fn select_evidence(&self, has_position: bool) -> String {
+    pub(super) fn select_evidence(&self) -> String {
         let Self { started, system, timeline, .. } = self;
         let database = self.location.database.replace('\\', "\\\\").replace('\'', "''");
         let position = match self.started_ms {
-            Some(started_ms) if has_position => format!(", '+', pg_current_wal_insert_lsn() - '0/0', '-{started_ms}'"),
-            _ => String::new(),
+            Some(started_ms) => format!(", '+', pg_current_wal_insert_lsn() - '0/0', '-{started_ms}'"),
+            None => String::new(),
         };
         format!(
             "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL \

@@ -35,9 +35,9 @@ pub(crate) const SERVER: &str = "(SELECT concat('PostgreSQL ', system_identifier
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn locate<C: Connection>(client: &mut C) -> Result<Location, C::Error> {
-    let rows = client.rows(&format!("SELECT current_database(), {SERVER}")).await?;
+    let rows = client.rows(&format!("SELECT current_database(), {SERVER}, session_user")).await?;
     let text = |column| rows.first().and_then(|row| row.get(column)).unwrap_or_default().to_owned();
-    Ok(Location { database: text(0), server: text(1), ignores_case: false })
+    Ok(Location { database: text(0), server: text(1), ignores_case: false, login: text(2) })
 }
 
 pub(crate) async fn finish_prepared<C: Connection>(

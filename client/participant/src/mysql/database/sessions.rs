@@ -11,7 +11,11 @@ use mysql_async::{Conn, Error, prelude::Queryable as _};
 use tokio::time::Instant;
 use verdict_types::{BranchId, ClusterId, Xid};
 
-use super::{Database, with_timeout};
+use super::{
+    Database,
+    probes::{Probe, find_owners},
+    with_timeout,
+};
 use crate::{
     NotAnswered,
     mysql::{
@@ -26,7 +30,7 @@ use crate::{
     },
 };
 
-const REFRESH_PAUSE: Duration = Duration::from_millis(105);
+pub(super) const REFRESH_PAUSE: Duration = Duration::from_millis(105);
 /// The rows of `verdict_branches` in which a name is looked for: at first, and once more if it is missing.
 const DEPTHS: [usize; 2] = [2_000, 100_000];
 const DEEP_SEARCH_EVERY: Duration = Duration::from_secs(1);
@@ -56,6 +60,8 @@ struct Transaction {
 pub(super) struct Known {
     transactions: BTreeMap<u64, Transaction>,
     searched_deep_at: Option<Instant>,
+    /// The prepared branches in MariaDB whose transactions have been named.
+    probed: BTreeSet<BranchId>,
 }
 
 impl Known {
@@ -98,6 +104,21 @@ impl Known {
         // MariaDB gives all readers this id.
         self.transactions.remove(&0);
         Ok(is_fresh)
+    }
+
+    /// A branch can only be part of a deadlock if its transaction waits. The others may wait in another database.
+    fn waiters_first(&self, mut branches: Vec<BranchId>) -> Vec<BranchId> {
+        let waiting = self.transactions.values().filter(|it| it.wait.is_some());
+        let waiters: BTreeSet<Xid> = waiting.filter_map(|it| Some(it.name?.xid)).collect();
+        branches.sort_by_key(|branch| !waiters.contains(&branch.xid));
+        branches
+    }
+
+    /// Returns whether the transaction is known.
+    fn set_name(&mut self, id: u64, xid: Xid) -> bool {
+        let Some(transaction) = self.transactions.get_mut(&id) else { return false };
+        transaction.name.get_or_insert(Name { xid, deadline: None });
+        true
     }
 
     fn has_waits(&self) -> bool {
@@ -206,22 +227,35 @@ impl Database {
         Ok(finding)
     }
 
-    /// In MariaDB a prepared branch keeps its session, unless its application has died.
+    /// Names prepared branches that have no session.
     async fn name_prepared(
         &self,
         connection: &mut Conn,
         cluster: ClusterId,
         known: &mut Known,
     ) -> Result<(), NotAnswered> {
-        let prepared = self.recover(connection, cluster).await?.into_iter().take(MAX_PREPARED);
-        let names: Vec<_> =
-            prepared.map(|branch| XaName::new(&self.resource, BranchName { cluster, branch })).collect();
-        if let Some(table) = EvidenceTable::of(connection)
-            && !names.is_empty()
-            && !is_mariadb(connection).await.map_err(unreadable)?
-        {
+        let prepared = self.recover(connection, cluster).await?;
+        let Some(table) = EvidenceTable::of(connection).filter(|_| !prepared.is_empty()) else { return Ok(()) };
+        let name_of = |branch: BranchId| XaName::new(&self.resource, BranchName { cluster, branch });
+        if !is_mariadb(connection).await.map_err(unreadable)? {
+            let names: Vec<_> = known.waiters_first(prepared).into_iter().take(MAX_PREPARED).map(name_of).collect();
             for (id, xid) in table.owners(connection, &names).await.map_err(unreadable)? {
-                known.transactions.entry(id).and_modify(|it| it.name = Some(Name { xid, deadline: None }));
+                known.set_name(id, xid);
+            }
+            return Ok(());
+        }
+        known.probed.retain(|branch| prepared.binary_search(branch).is_ok());
+        let mut unnamed = known.waiters_first(prepared);
+        unnamed.retain(|branch| !known.probed.contains(branch));
+        // The other half of the pool goes on ending branches.
+        unnamed.truncate(self.pool.size().map_or(1, |size| size / 2));
+        let mut probes = Vec::new();
+        for branch in unnamed {
+            probes.push(Probe::new(self.connect().await.map_err(unreadable)?, &table, branch, &name_of(branch)));
+        }
+        for (id, branch) in find_owners(connection, probes).await.map_err(unreadable)? {
+            if known.set_name(id, branch.xid) {
+                known.probed.insert(branch);
             }
         }
         Ok(())

@@ -266,9 +266,6 @@ async fn on_another_timeline_nothing_is_presumed_and_only_commits_are_proven() {
     database.tables(|tables| tables.timeline = 2);
     agent.recover(9).await.expect("a list");
     assert!(!agent.allows_presumed_abort());
-    #[allow(deprecated, reason = "wrappers written for 0.1.0 forward this name")]
-    let presumes = agent.presumes();
-    assert!(!presumes);
     // A recorded outcome still ends a branch, and evidence still proves a commit.
     assert_eq!(commit(&agent, 1, "").await, Some(Settlement::Done));
     assert_eq!(commit(&agent, 1, evidence(1)).await, Some(Settlement::Done));

@@ -10,7 +10,7 @@ pub(crate) use verdict_testkit::fake_node::{Answer, CLUSTER, Call, Node, dead, f
 /// An answer with a gRPC error that has a detail.
 pub(crate) fn fails(code: Code, detail: Detail, leader: Option<SocketAddr>, retry_after_ms: u64) -> Answer {
     let leader_address = leader.map(|address| address.to_string()).unwrap_or_default();
-    let detail = v1::ErrorDetail { code: detail.into(), leader: 0, leader_address, retry_after_ms };
+    let detail = v1::ErrorDetail { code: detail.into(), leader: 0, leader_address, retry_after_ms, frozen: false };
     Answer::Fails(wire::status(code, "chosen by the test", &detail))
 }
 

@@ -63,6 +63,9 @@ class DjangoSession(DatabaseSession):
         is_current = self._connection.connection is self.driver.raw and not self._connection.closed_in_transaction
         return is_current and super().has_connection()
 
+    def has_commit_hooks(self) -> bool:
+        return bool(self._connection.run_on_commit)
+
     def _take_hooks(self) -> None:
         self._hooks += self._connection.run_on_commit
         self._connection.run_on_commit = []

@@ -93,6 +93,10 @@ class DatabaseSession:
         """The last thing that the framework does before it sends COMMIT."""
         yield from ()
 
+    def has_commit_hooks(self) -> bool:
+        """Whether the framework would run code of the application after its commit."""
+        return False
+
     def check_local_work(self) -> Steps[None]:
         """Raises if work that the framework commits outside of the branch is known to fail."""
         yield from ()

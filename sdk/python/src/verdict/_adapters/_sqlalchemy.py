@@ -114,6 +114,9 @@ class SqlAlchemySession(DatabaseSession):
         # The outbox and the inbox send their statements past SQLAlchemy's events.
         getattr(_blocking(connection), "_verdict_check", lambda: None)()
         pooled = (yield connection.get_raw_connection()) if is_async else connection.connection
+        # On a named engine, a rollback of the session has to undo these statements too.
+        if hasattr(type(pooled), "begin_direct_use"):
+            yield from pooled.begin_direct_use()
         driver = driver_for(pooled.driver_connection)
         had_transaction = had_connection and DatabaseSession(driver).has_transaction()
         # Without its own record of a transaction, SQLAlchemy's `commit` does nothing.
@@ -162,7 +165,7 @@ class SqlAlchemySession(DatabaseSession):
         require_transaction()
 
     def _defer_commit(self) -> None:
-        """Handlers of released programs may end with `commit()`. It has to include what the inbox writes afterwards."""
+        """A handler may end with `commit()`. It has to include what the inbox writes afterwards."""
         if self._session is not None:
             self._session.flush()
         self._has_deferred_commit = True
@@ -323,6 +326,9 @@ class SqlAlchemySession(DatabaseSession):
 
     def run_hooks_after_flush(self) -> Steps[None]:
         yield self._call(lambda: self._connection.dispatch.commit(self._connection))
+
+    def has_commit_hooks(self) -> bool:
+        return self._session is not None and bool(self._session.dispatch.after_commit)
 
     def check_local_work(self) -> Steps[None]:
         for connection in self._other_connections():

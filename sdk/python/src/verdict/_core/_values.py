@@ -17,23 +17,6 @@ _LONGEST = 65_535
 _MARKED_NUMBER = re.compile(f'"{_MARK}([^"]+)"')
 
 
-class _NotFinite(ValueError, TypeError):
-    """Programs catch either for a `Decimal`. A traceback shows the name that they should use."""
-
-    __module__, __qualname__ = "builtins", "ValueError"
-
-    def __reduce__(self) -> tuple[object, ...]:
-        # The module pickle would not find the class under that name.
-        return _not_finite, (), vars(self)
-
-
-_NotFinite.__name__ = "ValueError"
-
-
-def _not_finite() -> ValueError:
-    return _NotFinite(_NOT_FINITE)
-
-
 def encode(value: object) -> bytes:
     """Bytes stay as they are. Anything else becomes JSON, and a `Decimal` a number with all its digits.
 
@@ -67,7 +50,7 @@ def _write_json(value: object) -> bytes:
 def _to_text(value: object) -> str:
     if isinstance(value, Decimal):
         if not value.is_finite():
-            raise _not_finite()
+            raise ValueError(_NOT_FINITE)
         return f"{_MARK}{value}"
     if isinstance(value, uuid.UUID):
         return str(value)

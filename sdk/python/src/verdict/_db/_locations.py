@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from .._core._loopback import is_local_host
+from .._core._marks import without_marks
 
 _SCHEMES = {"postgres": "postgres", "postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 _EXPECTED = "postgres://…, `host=… dbname=…`, mysql://…, or the path of an SQLite file"
@@ -31,7 +32,7 @@ class MysqlTls(NamedTuple):
 def locate(text: str) -> tuple[str, str]:
     """The kind of database ("postgres", "mysql" or "sqlite"), and the string for its driver."""
     # The content of a file may have a byte-order mark and a line break.
-    trimmed = text.lstrip("\ufeff").strip()
+    trimmed = without_marks(text).strip()
     if url := re.match(r"([\w+.:-]+)://", trimmed):
         kind = _SCHEMES.get(url[1].lower())
         if kind is None:

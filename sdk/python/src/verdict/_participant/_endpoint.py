@@ -23,8 +23,6 @@ _METHODS = {
     "Recover": "recover",
 }
 _OPTIONS = [
-    # Nodes ping every 6 minutes, those of 0.1.1 every 2 s. By default, gRPC closes a connection after a few of those.
-    ("grpc.http2.max_ping_strikes", 0),
     # By default, gRPC cancels random requests of a burst of more than 1,000.
     ("grpc.server.max_pending_requests", 2 * MAX_CALLS),
     ("grpc.server.max_pending_requests_hard_limit", 3 * MAX_CALLS),

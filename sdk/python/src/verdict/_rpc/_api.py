@@ -29,8 +29,6 @@ _classes = dict(
 )
 
 _DETAIL = "verdict.v1.ErrorDetail"
-# Codes that a node sends with the gRPC status of the same number: FORBIDDEN with UNAUTHENTICATED.
-_SAME_AS_STATUS = (16,)
 
 
 @functools.cache
@@ -58,11 +56,8 @@ def method(service, name):
     return f"/verdict.v1.{service}/{name}", *classes
 
 
-def error_detail(status, text, trailing_metadata):
-    """What went wrong in a failed call, by the number of its status, its text and its trailers.
-
-    None if the error does not come from Verdict.
-    """
+def error_detail(trailing_metadata):
+    """What went wrong in a failed call, by its trailers. None if the error does not come from Verdict."""
     encoded = dict(trailing_metadata or ()).get("grpc-status-details-bin", b"")
     # google.rpc.Status: its third field holds the details. This spares a dependency for one message.
     with contextlib.suppress(DecodeError):
@@ -71,16 +66,4 @@ def error_detail(status, text, trailing_metadata):
                 packed = any_pb2.Any.FromString(field.data)
                 if packed.type_url.endswith(f"/{_DETAIL}"):
                     return message("ErrorDetail").FromString(packed.value)
-    # A node with `bare_error_details` sends the detail alone, and always with a text.
-    with contextlib.suppress(DecodeError):
-        bare = message("ErrorDetail").FromString(encoded)
-        if text and bare.code and not _is_rpc_status(bare, status):
-            return bare
     return None
-
-
-def _is_rpc_status(bare, status):
-    """Whether a proxy's google.rpc.Status was decoded as a detail. It has the call's status, a text, and messages."""
-    repeats_status = bare.code == status and status not in _SAME_AS_STATUS
-    has_text = any(field.field_number == 2 for field in UnknownFieldSet(bare))
-    return repeats_status or has_text or not bare.leader_address.isprintable()

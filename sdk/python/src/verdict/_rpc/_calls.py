@@ -40,6 +40,10 @@ _DATE_TIMEOUT = 3.0
 # An attempt with less time may run into its deadline, which does not show whether it was sent.
 _SHORTEST_ATTEMPT = 0.1
 _START_ONE = "Start one with `verdict dev`, or set VERDICT_NODES"
+_MISSING_SERVICE = (
+    "the node is older than 0.1.5, or a proxy does not pass the service: "
+    "upgrade the node, or pass all paths that begin with /verdict.v1."
+)
 
 _CODES: dict[int, str] = {
     value.number: value.name for value in _api.message("ErrorDetail").DESCRIPTOR.enum_types_by_name["Code"].values
@@ -68,7 +72,7 @@ def classify(status: grpc.StatusCode, code: int) -> Retry | str:
             return Retry.ANYWHERE
         case "CODE_UNSPECIFIED":
             # The error comes from the transport or a proxy. OUT_OF_RANGE: the message is larger than a node accepts.
-            if status == grpc.StatusCode.OUT_OF_RANGE:
+            if status in (grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.UNIMPLEMENTED):
                 return "INVALID"
             return Retry.LATER if status == grpc.StatusCode.RESOURCE_EXHAUSTED else Retry.ANYWHERE
         case refusal:
@@ -77,8 +81,15 @@ def classify(status: grpc.StatusCode, code: int) -> Retry | str:
 
 def read_error(error: grpc.RpcError) -> tuple[Retry | str, Any]:
     """The next step, as `classify` returns it, and the ErrorDetail, if there is one."""
-    detail = _api.error_detail(error.code().value[0], error.details(), error.trailing_metadata())
+    detail = _api.error_detail(error.trailing_metadata())
     return classify(error.code(), detail.code if detail else 0), detail
+
+
+def refusal(code: str, error: grpc.RpcError) -> Refused:
+    """For an error that `classify` has found final."""
+    if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+        return Refused(code, _MISSING_SERVICE)
+    return Refused(code, error.details() or "")
 
 
 def run(steps: Steps[T]) -> T:
@@ -144,10 +155,6 @@ class Router:
         self.may_call: Callable[[str], bool] = lambda _: True
         """A member that may not be called is left out: the other nodes forward calls."""
         self.xid_clock = XidClock()
-        self.reads_branch_names = False
-        """Whether any reply has announced that the cluster looks for the names of open branches."""
-        self.reads_origins = False
-        """Whether any reply has announced that the cluster reads where in its database a branch was prepared."""
         self.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
         self._left_at: dict[str, float] = {}
         self.suspects: set[str] = set()
@@ -180,9 +187,6 @@ class Router:
     def learn(self, metadata: Mapping[str, Any]) -> None:
         """Records a reply's date for xids, and its voters. The configured nodes always stay, so an outdated list does no harm."""
         self.xid_clock.learn(metadata)
-        if metadata.get("verdict-branch-names") == "1":
-            self.reads_branch_names = True
-            self.reads_origins |= metadata.get("verdict-vote-origins") == "1"
         if members := metadata.get("verdict-members"):
             self.members = [address for address in members.split(",") if address]
             self.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
@@ -217,7 +221,7 @@ class Router:
         elif error.code() in UNANSWERED:
             self.suspect(node, since)
         if isinstance(retry, str):
-            raise Refused(retry, error.details() or "") from None
+            raise refusal(retry, error) from None
         at_least = detail.retry_after_ms / 1000 if detail else 0
         if retry is Retry.LATER or (detail and self.prefer(detail.leader_address)):
             return retry, at_least
@@ -244,21 +248,17 @@ class Calls:
         if exposed := [node for node in router.nodes if not channels.may_call(node)]:
             raise ValueError(EXPOSED_TOKEN.format(", ".join(exposed)))
         router.may_call = channels.may_call
-        self._may_name_branches = name_branches
+        self.names_branches = name_branches
         self.channels, self.router, self.deadline = channels, router, deadline
         self.probes: Probes = parent.probes if parent else Probes(channels, router)
         self.holds: Holds = parent.holds if parent else Holds(channels, router.known, router.xid_clock, Redials(router, channels))
         self.reports: Reports = parent.reports if parent else Reports(channels, lambda: router.preferred)
         self._cluster: bytes = b""
-        self.trusted_databases: dict[tuple[str, str, str], float] = {}
-        """Until when a resource, database and server need no check."""
+        self.trusted_databases: dict[tuple[str, str, str, str], float] = {}
+        """Until when a resource, database, server and login need no check."""
         self.known_servers: dict[str, Any] = {}
         """By resource: the PostgreSQL on which its last branch has written."""
         self._pacer = Pacer(is_async=channels._is_async)
-
-    @property
-    def names_branches(self) -> bool:
-        return self._may_name_branches and self.router.reads_branch_names
 
     def start(
         self, work: Work, resources: Iterable[str], name: str, request: Any, *, service: str = "Transactions", **options: Any
@@ -282,15 +282,13 @@ class Calls:
         *,
         within: float = 0,
         needs_outcome: bool = False,
-        is_optional: bool = False,
         turn: Turn | None = None,
         own: OwnXid | None = None,
         needed_by: OwnXid | None = None,
     ) -> Steps[Any]:
         """`within` is how long the work itself may take, in seconds. With `needs_outcome`, no other reply is an answer.
 
-        With `is_optional`, the result is None if the node does not have the method. `own` is the xid in the request, and
-        `needed_by` that of a transaction which waits for a request without one.
+        `own` is the xid in the request, and `needed_by` that of a transaction which waits for a request without one.
         """
         by = (turn.asked_at if turn else time.monotonic()) + self.deadline + within
         attempt_timeout, pause, last = 0.5 + within, 0.01, "no attempt was made"
@@ -320,8 +318,9 @@ class Calls:
                 retry, at_least, last = Retry.ANYWHERE, 0.0, f"{node}: there is no outcome yet"
                 silences, last_reply = 0, last
             except grpc.RpcError as error:
-                if is_optional and error.code() == grpc.StatusCode.UNIMPLEMENTED:
-                    return None
+                # A proxy may have passed an earlier attempt. A refusal would then hide work that runs.
+                if error.code() == grpc.StatusCode.UNIMPLEMENTED and own and own.was_sent_before():
+                    raise Unknown(_MISSING_SERVICE) from None
                 if attempt.failure and error.code() == grpc.StatusCode.CANCELLED:
                     self.router.leave(node)
                     retries.add(Retry.ANYWHERE)

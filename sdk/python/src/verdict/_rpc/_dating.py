@@ -86,6 +86,10 @@ class OwnXid:
         """Whether nothing can have begun under this xid."""
         return self._attempts == 0 and not self.may_have_branches
 
+    def was_sent_before(self) -> bool:
+        """Whether a node may have got the xid before the latest attempt."""
+        return self._attempts > 1
+
     def abort_if_unreachable(self, reason: str) -> None:
         """Spares a rollback a second wait for a cluster that knows nothing of the xid."""
         with self._lock:
@@ -105,8 +109,9 @@ class OwnXid:
     def record_failure(self, error: grpc.RpcError) -> None:
         if error.code() != grpc.StatusCode.UNAVAILABLE:
             return
-        text, offer = error.details() or "", _read_offer(metadata_of(error))
-        is_frozen = text.startswith("FROZEN") and offer and self._born_ms() < offer.frozen_before_ms
+        detail = _api.error_detail(error.trailing_metadata())
+        offer = _read_offer(metadata_of(error))
+        is_frozen = detail and detail.frozen and offer and self._born_ms() < offer.frozen_before_ms
         # The date has advanced at half speed since the lost cluster stopped.
         is_new = offer and (time.monotonic() - self._made_at) * 500 < offer.date_ms - offer.frozen_before_ms
         with self._lock:

@@ -30,7 +30,7 @@ class BaseSaga:
         self._work, self._renewing = Work(), threading.Lock()
         self._is_xid_known = False
         """Whether the application has it. Without a key, it may then be the only way to find the saga."""
-        self._make_xid(time_limit)
+        self._make_xid()
 
     @property
     def xid(self) -> uuid.UUID:
@@ -42,8 +42,8 @@ class BaseSaga:
     def xid(self, value: uuid.UUID) -> None:
         self._xid, self._is_xid_known = value, True
 
-    def _make_xid(self, time_limit: float) -> None:
-        self._xid = saga_xid(millis(time_limit), self._calls.router.xid_clock.now_ms())
+    def _make_xid(self) -> None:
+        self._xid = saga_xid(millis(self._time_limit), self._calls.router.xid_clock.now_ms())
         self._own = OwnXid(self._xid)
 
     def step(
@@ -104,26 +104,16 @@ class BaseSaga:
 
     def _send(self, reply_when: str, **options: Any) -> Steps[Status]:
         own = self._own
-        reply = yield from self._submit_to_any_version(reply_when, **options)
+        reply = yield from self._submit(reply_when, **options)
         if reply is own.abort and (self._key or not self._is_xid_known or self._own is not own):
             # Calls at the same time must not start two sagas.
             with self._renewing:
                 if self._own is own:
-                    self._make_xid(self._time_limit)
-            reply = yield from self._submit_to_any_version(reply_when, **options)
+                    self._make_xid()
+            reply = yield from self._submit(reply_when, **options)
         if reply is self._own.abort and reply_when == "SUBMITTED":
             raise Aborted(decision(reply), self._xid)
         return status(reply)
-
-    def _submit_to_any_version(self, reply_when: str, **options: Any) -> Steps[Any]:
-        try:
-            return (yield from self._submit(reply_when, **options))
-        except Refused as refused:
-            # Before cluster version 5 a postdated xid counts as a wrong clock, so nothing has run under it.
-            if refused.code != "SKEWED" or self._xid.bytes[6] != 0x7F:
-                raise
-        self._make_xid(time_limit=0)
-        return (yield from self._submit(reply_when, **options))
 
     def _submit(self, reply_when: str, **options: Any) -> Steps[Any]:
         request = _api.message("RunSagaRequest")(
@@ -137,22 +127,14 @@ class BaseSaga:
         resources = [step.resource for step in self._steps]
         options["own"] = self._own.if_still(self._xid)
         if self._references:
-            return self._submit_with_references(request, resources, **options)
+            web = _api.message("WebSagaRequest")(
+                saga=request, keep_aborted=self._keep_aborted, references=self._references
+            )
+            return self._calls.start(self._work, resources, "RunSaga", web, service="WebSteps", **options)
         if not self._keep_aborted:
             return self._calls.start(self._work, resources, "RunSaga", request, **options)
         request = _api.message("SagaRequest")(saga=request, keep_aborted=True)
         return self._calls.start(self._work, resources, "Run", request, service="Sagas", **options)
-
-    def _submit_with_references(self, saga: Any, resources: list[str], **options: Any) -> Steps[Any]:
-        request = _api.message("WebSagaRequest")(
-            saga=saga, keep_aborted=self._keep_aborted, references=self._references
-        )
-        reply = yield from self._calls.start(
-            self._work, resources, "RunSaga", request, service="WebSteps", is_optional=True, **options
-        )
-        if reply is None:
-            raise Refused("INVALID", "references need cluster version 6: upgrade the nodes")
-        return reply
 
     def _start_steps(self) -> Steps[Status]:
         started = yield from self._send("SUBMITTED")

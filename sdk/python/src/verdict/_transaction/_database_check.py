@@ -19,21 +19,21 @@ MYSQL_SERVER = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12)
 _RECHECK_SECONDS = 10
 
 
-def is_trusted(calls: Calls, resource: str, database: str, server: str) -> bool:
+def is_trusted(calls: Calls, resource: str, database: str, server: str, login: str = "") -> bool:
     """Whether the cluster need not be asked."""
-    return time.monotonic() < calls.trusted_databases.get((resource, database, server), -math.inf)
+    return time.monotonic() < calls.trusted_databases.get((resource, database, server, login), -math.inf)
 
 
-def find_mismatch(calls: Calls, resource: str, database: str, server: str) -> Steps[str]:
+def find_mismatch(calls: Calls, resource: str, database: str, server: str, login: str = "") -> Steps[str]:
     """A text that names both databases, or nothing. Raises `Refused` for an unknown resource, and `Unknown`."""
-    key, trusted_until = (resource, database, server), calls.trusted_databases
+    key, trusted_until = (resource, database, server, login), calls.trusted_databases
     if is_trusted(calls, *key):
         return ""
-    request = _api.message("CheckDatabaseRequest")(resource=resource, database=database, server=server)
-    reply = yield from calls.call("Databases", "CheckDatabase", request, is_optional=True)
-    if reply is not None and reply.mismatch:
+    request = _api.message("CheckDatabaseRequest")(resource=resource, database=database, server=server, login=login)
+    reply = yield from calls.call("Databases", "CheckDatabase", request)
+    if reply.mismatch:
         return str(reply.mismatch)
-    unchecked = "the cluster's nodes are too old" if reply is None else reply.unchecked
+    unchecked = reply.unchecked
     if unchecked and key not in trusted_until:
         log.warning("could not check that database %s is that of resource %s: %s", database, resource, unchecked)
     trusted_until[key] = time.monotonic() + _RECHECK_SECONDS if unchecked else math.inf

@@ -33,12 +33,23 @@ _log = logging.getLogger("verdict")
 
 MAY_BE_COMMITTED = "the application ended the transaction itself: its work may be committed"
 UNCHECKED = "its session cannot tell: its work is rolled back, unless the application ran COMMIT or ROLLBACK as a statement"
+NO_COMMIT_HOOKS = (
+    "a hook would run after a commit that is not the outcome of the transaction: write an event to the outbox instead"
+)
 _ROLLED_BACK = "the application ended the transaction itself, or lost its connection: its work is rolled back"
 _KEEP_OPEN = "Put a connection's `with` block, or an ExitStack for it, around `atomic` or `retrying`"
 # The limit of SQLAlchemy's own commit.
 _MAX_FLUSHES = 100
 _REFUSED = _api.value("Vote", "REFUSED")
 _SETTLED = _api.value("Vote", "PREPARED"), _api.value("Settlement", "DONE")
+
+# By the id of the connection.
+_enlisted: weakref.WeakValueDictionary[int, DatabaseBranch] = weakref.WeakValueDictionary()
+
+
+def branch_on(connection: object) -> DatabaseBranch | None:
+    """The branch that a driver's connection is in."""
+    return _enlisted.get(id(connection))
 
 
 def name_of(cluster: bytes, xid: uuid.UUID, number: int) -> str:
@@ -56,6 +67,8 @@ class DatabaseBranch(ABC):
 
     holds_connection = False
     """Whether the connection can do nothing else while the branch is prepared."""
+    is_forgotten = False
+    """Whether its connection is given back once it is prepared, and the cluster settles it."""
 
     def __init__(self, number: int, resource: str, session: DatabaseSession, calls: Calls):
         self.message = _api.message("Branch")(number=number, resource=resource)
@@ -86,6 +99,8 @@ class DatabaseBranch(ABC):
         self._name = self._rollback_reason = ""
         self._location = "", ""
         """The connection's database and server."""
+        self._login = ""
+        """In PostgreSQL: the role that prepares."""
         self._is_open = self._is_prepared = self._is_doomed = self._is_closed = self._is_detached = False
 
     @abstractmethod
@@ -152,6 +167,8 @@ class DatabaseBranch(ABC):
         """All that the session's open transaction has done and will do belongs to the branch."""
         self._transaction = weakref.ref(transaction)
         try:
+            _enlisted[key := id(self._driver.identity())] = self
+            self._session._patches.callback(_enlisted.pop, key, None)
             self._driver.enter_branch(self._session._patches)
             self._session.join(self)
             yield from self._begin(cluster, transaction._hold.xid)
@@ -213,13 +230,14 @@ class DatabaseBranch(ABC):
             yield from self.refuse(refusal)
 
     def _require_database(self) -> Steps[None]:
-        if mismatch := (yield from find_mismatch(self._calls, self.message.resource, *self._location)):
+        if mismatch := (yield from find_mismatch(self._calls, self.message.resource, *self._location, self._login)):
             raise Refusal(mismatch)
 
     def vote(self) -> Steps[None]:
         self._is_prepared = yield from self._prepare()
         self.message.may_be_prepared = False
         self.message.vote = _api.value("Vote", "PREPARED" if self._is_prepared else "READ_ONLY")
+        self.message.forgotten = self.is_forgotten and self._is_prepared
 
     def refuse(self, refusal: Refusal) -> Steps[None]:
         self.message.vote = _api.value("Vote", "REFUSED")
@@ -345,6 +363,8 @@ def _run_hooks_after_flush(branch: DatabaseBranch) -> Steps[None]:
 def _end_work(branch: DatabaseBranch) -> Steps[None]:
     if branch._session.needs_flush():
         raise Refusal(f"the session still has changes after {_MAX_FLUSHES} flushes: does a hook always add more?")
+    if branch.is_forgotten and branch._session.has_commit_hooks():
+        raise Refusal(NO_COMMIT_HOOKS)
     yield from branch._session.check_local_work()
     yield from branch._end_work()
 

@@ -25,20 +25,23 @@ class KnownServer(NamedTuple):
     """The system and the timeline, as in the evidence."""
     started_ms: str
     """Empty if the server shows no position in its log."""
+    login: str
 
     def can_be_assumed(self) -> bool:
         """Another name could mean something else in the encoding or the settings of a session."""
-        return self.database.isascii() and not {"'", "\\"} & set(self.database)
+        names = self.database + self.login
+        return names.isascii() and not {"'", "\\"} & set(names)
 
-    def select_evidence(self, mark: str, *, has_position: bool) -> str:
+    def select_evidence(self, mark: str) -> str:
         """Statements whose only value is the payload of the branch. They fail unless the assumptions hold."""
         position = ""
-        if has_position and self.started_ms:
+        if self.started_ms:
             position = f", '+', pg_current_wal_insert_lsn() - '0/0', '-{self.started_ms}'"
         return (
             "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
             f"AND pg_postmaster_start_time() = '{self.started_at}' AND current_database() = '{self.database}' "
             f"AND current_setting('verdict.branch', true) = '{mark}' AND {IS_LOGIN_ROLE} "
+            f"AND session_user = '{self.login}' "
             f"THEN concat(pg_current_xact_id(), '@{self.identity}'{position}) "
             f"ELSE current_setting('{WRONG_ASSUMPTION}') END"
         )

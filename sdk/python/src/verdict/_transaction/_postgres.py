@@ -10,6 +10,7 @@ preparing, and SQLAlchemy rolls a prepared branch back when its session is close
 
 from __future__ import annotations
 
+import re
 import uuid
 
 from .._core._values import as_text
@@ -51,7 +52,7 @@ POSITION = (
 # With the evidence the cluster can find out later whether the branch was committed.
 _EVIDENCE = f"""{_READ_MARK}, current_database(), pg_current_xact_id_if_assigned()::text::int8 AS xact,
     extract(epoch FROM pg_postmaster_start_time())::text AS started, {POSITION} AS position,
-    ({IS_LOGIN_ROLE})::text AS is_login"""
+    ({IS_LOGIN_ROLE})::text AS is_login, session_user::text AS login"""
 # Aurora refuses pg_current_wal_lsn() unless wal_level is logical.
 _IDENTITY = f"""SELECT {POSTGRES_SERVER} AS server, {STARTED_AT} AS started_at,
     (SELECT system_identifier FROM pg_control_system()),
@@ -65,6 +66,7 @@ _NUMBER_FOREIGN_WRITE = """SELECT pg_current_xact_id()::text::int8 WHERE EXISTS 
 _RESTORE_ROLES = "SELECT set_config('session_authorization', ?, false) AS login, set_config('role', ?, false)"
 _IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE, _UNDEFINED_OBJECT = "25P02", "42501", "42704"
 _MISSING_CURSOR = "34000"
+_NOTIFY = re.compile(r"\b(?:pg_)?notify\b", re.IGNORECASE)
 # The prepared transaction does not exist, or another session is ending it.
 _MISSING = ("42704", "55000")
 # PREPARE TRANSACTION has rolled back after these errors. A further statement could wait for a pooler's connection, and
@@ -85,7 +87,7 @@ class PostgresBranch(DatabaseBranch):
     has_guard = False
     _is_working = False
     """Whether statements come from the application."""
-    _is_mark_read = _has_first_mark = _is_mark_unclear = False
+    _is_mark_read = _has_first_mark = _is_mark_unclear = _may_notify = False
     _assumed: KnownServer | None = None
     """Set if the checks are left to the message that prepares."""
 
@@ -114,6 +116,7 @@ class PostgresBranch(DatabaseBranch):
             raise
 
     def _refuse_end(self, sql: str) -> None:
+        self._may_notify |= self.is_forgotten and bool(_NOTIFY.search(sql))
         if self._is_working and ends_transaction(sql) and self.is_enlisted() and self._has_connection():
             # The application may ignore the error, and work that it has given up would then commit.
             self._is_doomed = True
@@ -148,8 +151,8 @@ class PostgresBranch(DatabaseBranch):
         self._is_working = False
         resource = self.message.resource
         known = self._calls.known_servers.get(resource) if self.may_check_late and self._driver.has_written() else None
-        if known and is_trusted(self._calls, resource, known.database, known.server):
-            self._assumed, self._location = known, (known.database, known.server)
+        if known and is_trusted(self._calls, resource, known.database, known.server, known.login):
+            self._assumed, self._location, self._login = known, (known.database, known.server), known.login
         else:
             yield from self._check()
 
@@ -164,7 +167,7 @@ class PostgresBranch(DatabaseBranch):
             # The guard has ended with its transaction, and statements before the next one may have committed.
             self.may_be_committed |= self.has_guard and error_code(error) == _MISSING_CURSOR
             raise
-        ((mark, database, number, started, position, is_login, keeps_turn),) = result.rows
+        ((mark, database, number, started, position, is_login, login, keeps_turn),) = result.rows
         self.prepares_in_turn = as_text(keeps_turn) == "true"
         mark = yield from self._restore(mark)
         self._is_mark_read = True
@@ -173,24 +176,24 @@ class PostgresBranch(DatabaseBranch):
             raise Refusal(MAY_BE_COMMITTED, "25000")
         if as_text(is_login) != "true":
             _changes_roles.add(self.message.resource)
-            yield from self._driver.control(*LEAVE_ROLE)
+            ((login,),) = (yield from self._driver.control(*LEAVE_ROLE, "SELECT session_user::text")).rows
+        self._login = as_text(login)
         if (key := (self.message.resource, as_text(started))) not in _identities:
             (row,) = (yield from self._driver.execute(_IDENTITY)).rows
             if row[-1] is None:
                 raise Refusal("the server is a reader: name the one that takes writes", "25006")
             _identities[key] = row
         server, started_at, *identity = _identities[key]
-        sends_position = position is not None and self._calls.router.reads_origins
-        self._numbers = [number, *identity, *([as_text(position)] if sends_position else [])]
+        self._numbers = [number, *identity, *([as_text(position)] if position is not None else [])]
         self._location = as_text(database), as_text(server)
         started_ms = "" if position is None else as_text(position).partition("-")[2]
-        known = KnownServer(*self._location, as_text(started_at), "/".join(map(str, identity)), started_ms)
+        known = KnownServer(*self._location, as_text(started_at), "/".join(map(str, identity)), started_ms, self._login)
         if number is not None and known.can_be_assumed():
             self._calls.known_servers[self.message.resource] = known
 
     def _check_and_prepare(self, server: KnownServer) -> Steps[bool]:
         """Takes one message. Returns False if an assumption was wrong, and nothing is prepared."""
-        select = server.select_evidence(self._name, has_position=self._calls.router.reads_origins)
+        select = server.select_evidence(self._name)
         prepare = [*["CLOSE verdict_guard"] * self.has_guard, f"PREPARE TRANSACTION '{self._name}'"]
         self.message.may_be_prepared = True
         try:
@@ -213,6 +216,9 @@ class PostgresBranch(DatabaseBranch):
             yield from self._check()
             yield from self._require_database()
         number, *server = self._numbers
+        if number is None and self._may_notify:
+            # A forgotten branch that has only read rolls back, and would lose its notifications. PREPARE refuses them.
+            number = yield from self._driver.value("SELECT pg_current_xact_id()::text::int8")
         if number is None and (number := (yield from self._driver.value(_NUMBER_FOREIGN_WRITE))) is None:
             return False
         self.message.payload = evidence(*[str(each).encode() for each in (number, *server)])

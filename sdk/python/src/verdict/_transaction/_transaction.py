@@ -7,26 +7,30 @@ import contextlib
 import dataclasses
 import os
 import threading
+import time
 import uuid
 from typing import Any
 
 from .._rpc import _api
 from .._adapters import _sessions
+from .._adapters._session import DatabaseSession
 from .._rpc._calls import Calls, Steps, millis, run
+from ._callees import abort_request, await_settlements, commit_receipts
 from ._cancellation import Cancellation
-from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes, in_parallel
+from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, branch_on, collect_votes, in_parallel
 from .._rpc._dating import OwnXid
 from ._doubtful_ends import check_ends, check_rollbacks, record_settlements
 from ._earlier_work import Setup, isolation_level
-from .._db._drivers import type_name
+from .._db._drivers import libraries, type_name
 from .._db._errors import conflict_code, is_interruption, is_late_isolation, is_lost_connection
 from .._rpc._holds import Hold
 from .._core._logs import log
 from .._rpc._pacing import Work
 from ._postgres import PostgresBranch
 from .._core._values import decode_result, describe
+from ._scope import Lease, OwnScope, Scope, current_scope, in_scope
 from ._xa import XaBranch
-from ..context import OutgoingCalls, TransactionContext, current
+from .._core._context import TransactionContext
 from ..types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Status, Unknown
 
 _STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
@@ -37,6 +41,8 @@ _LATE_ISOLATION = "SET TRANSACTION cannot follow the guard against COMMIT: pass 
 class BaseTransaction:
     """The branches of a transaction."""
 
+    _forgets_branches = False
+
     def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
         self._decision: Decision | None = None
         self._calls, self._vote_timeout, self._session = calls, vote_timeout, session
@@ -44,7 +50,9 @@ class BaseTransaction:
         """The xid is from before the client's first reply, and can be replaced because no other code has it."""
         self._dating = threading.Lock()
         self._make_xid()
-        self._last_number = 0
+        self._scope: Scope = OwnScope(self)
+        self._adopted: list[tuple[Lease, Any]] = []
+        """What the application has enlisted although its connection had joined by itself."""
         self._branches: list[Any] = []
         self._databases: list[DatabaseBranch] = []
         self._work = Work()
@@ -56,7 +64,8 @@ class BaseTransaction:
         self._has_failed_enlist = False
         self._setups: dict[tuple[int, str], Setup] | None = None
         """In `retrying`: what earlier attempts have left for each branch, by its number and resource."""
-        self._blocks: list[OutgoingCalls] = []
+        self._outer_scopes: list[Scope | None] = []
+        self._outer_scope: Scope | None = None
 
     def _make_xid(self) -> None:
         self._hold = Hold(self._calls.holds, self)
@@ -106,12 +115,13 @@ class BaseTransaction:
             self._own.may_have_branches = True
 
     def _enter_block(self) -> None:
-        self._blocks.append(OutgoingCalls(self.call))
-        self._blocks[-1].begin()
+        self._outer_scope = current_scope.get()
+        self._outer_scopes.append(self._outer_scope)
+        current_scope.set(self._scope)
 
     def _leave_block(self) -> None:
-        # It refers to the transaction, and would delay the warning until the next garbage collection.
-        self._blocks.pop().end()
+        # A token would not do: this may run in another context than `_enter_block`.
+        current_scope.set(self._outer_scopes.pop())
 
     def add(self, resource: str, payload: bytes | str) -> int:
         """Adds a branch. The participant gets the payload. Returns the branch's number."""
@@ -122,18 +132,20 @@ class BaseTransaction:
 
     def call(self) -> TransactionContext:
         """Makes the context for one call to a service that enlists itself. A repeated call needs the same one again."""
+        return TransactionContext(self._share_xid(), self._next_number())
+
+    def _share_xid(self) -> uuid.UUID:
         xid, self._work.has_begun = self.xid, True
         if self._own:
             # The service calls the cluster.
             self._own.begin_attempt()
-        return TransactionContext(xid, self._next_number())
+        return xid
 
     def _next_number(self) -> int:
-        # Higher numbers belong to the services that are called.
-        if self._last_number == 255:
-            raise ValueError("a transaction has at most 255 branches and calls of its own")
-        self._last_number += 1
-        return self._last_number
+        return self._scope.next_path()
+
+    def _next_database_number(self) -> int:
+        return self._next_number()
 
     def _require_open(self) -> None:
         if self._is_commit_sent or self._decision is not None:
@@ -151,8 +163,37 @@ class BaseTransaction:
         if other_engines not in ("read", "local"):
             raise ValueError(f'other_engines is {other_engines!r}: write "read" or "local"')
         level = "" if isolation is None else isolation_level(isolation)
-        opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
+        # Django opens a cursor here, which must not make its alias join.
+        with in_scope(current_scope.get() if "sqlalchemy" in libraries(session) else None):
+            opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
         opened.may_write_elsewhere = other_engines == "local"
+        if opened.may_write_elsewhere and self._forgets_branches:
+            raise ValueError('other_engines="local" would commit before the outcome: enlist each database')
+        joined = branch_on(opened.driver.identity())
+        if joined is not None and self._may_share(joined):
+            if level or joined.message.resource != resource:
+                raise ValueError(f"the connection has joined as {joined.message.resource}: pass that, and no `isolation`")
+            if isinstance(joined._session, Lease):
+                self._adopted.append((joined._session, _sessions.resolve_scope(session)))
+            return
+        yield from self._add_branch(resource, opened, guard_commit, level)
+
+    def _may_share(self, branch: DatabaseBranch) -> bool:
+        """Whether the branch is that of a pool, or of a block around this one."""
+        owner = branch._transaction()
+        if owner is None or owner._scope is not self._scope:
+            return False
+        return owner is not self or isinstance(branch._session, Lease)
+
+    def _end_adopted(self, *, keep: bool) -> Steps[None]:
+        while self._adopted:
+            lease, given = self._adopted.pop()
+            try:
+                yield from lease.end_adopted(given, keep=keep and self._scope.failure is None)
+            except Exception as error:
+                self._scope.fail_with(error)
+
+    def _add_branch(self, resource: str, opened: DatabaseSession, guard_commit: bool | None = None, level: str = "") -> Steps[None]:
         if not opened.driver.can_prepare:
             raise TypeError(
                 f"{type_name(opened.driver.raw)} can't prepare a transaction: use psycopg 3 or 2, asyncpg or PyMySQL, "
@@ -165,7 +206,8 @@ class BaseTransaction:
         cluster = yield from self._calls.cluster(self._own)
         self._fix_xid()
         kind = XaBranch if opened.driver.dialect == "mysql" else PostgresBranch
-        branch = kind(self._next_number(), resource, opened, self._calls)
+        branch = kind(self._next_database_number(), resource, opened, self._calls)
+        branch.is_forgotten = self._forgets_branches
         if isinstance(branch, PostgresBranch):
             branch.guard_commit = guard_commit
         setup = (self._setups or {}).get((branch.message.number, resource))
@@ -183,6 +225,7 @@ class BaseTransaction:
         if not isinstance(key, str | bytes):
             raise TypeError(f"the key must be a str, not {type(key).__name__}: pass str(key)")
         self._fix_xid()
+        self._scope.deadline = time.monotonic() + timeout if millis(timeout) else None
         request = _api.message("BeginRequest")(xid=self._hold.xid.bytes, key=key, timeout_ms=millis(timeout), session=self._session)
         request.sends_holds = bool(key) and self._hold.cover_key()
         try:
@@ -218,6 +261,13 @@ class BaseTransaction:
 
     def _commit_steps(self) -> Steps[Decision]:
         yield from self._date_steps()
+        if not self._is_commit_sent:
+            yield from self._end_adopted(keep=True)
+            yield from self._scope.close()
+            if self._scope.failure is None and self._scope.receipts:
+                yield from commit_receipts(self._calls, self._scope)
+            if self._scope.failure:
+                return (yield from self._rollback_steps(self._scope.failure.text))
         self._hold.begin_commit()
         try:
             outcome = yield from self._decide()
@@ -225,7 +275,8 @@ class BaseTransaction:
             self._hold.end()
             yield from self._detach(None if self._decision is None else bool(self._decision))
         if outcome:
-            yield from self._run_commit_hooks()
+            with in_scope(self._outer_scope if current_scope.get() is self._scope else current_scope.get()):
+                yield from self._run_commit_hooks()
         return outcome
 
     def _run_commit_hooks(self) -> Steps[None]:
@@ -254,7 +305,7 @@ class BaseTransaction:
             reply = yield from self._request_commit()
         except Refused as refused:
             # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
-            if self._databases:
+            if self._databases or self._scope.has_calls:
                 with contextlib.suppress(Refused, Unknown):
                     yield from self._rollback_steps(f"its commit was refused: {refused}")
             self._report_doubt(refused)
@@ -271,12 +322,18 @@ class BaseTransaction:
             for database in self._databases:
                 yield from database.drop_connection()
         record_settlements(self._databases, reply)
+        yield from await_settlements(self._calls, self._scope, reply)
         return (yield from self._confirm(self._decision))
 
     def _confirm(self, outcome: Decision) -> Steps[Decision]:
         """Neither `decision` nor a session's hooks may report an outcome that a branch has not followed."""
         self._decision = None
         yield from check_ends(self._calls, self._hold.xid, outcome.outcome, self._databases)
+        if damage := "; ".join(self._scope.damage):
+            raise HeuristicOutcome(
+                f"transaction {self._hold.xid} was decided as {outcome.outcome}, but {damage}: "
+                "check the data, and do not run the work again"
+            )
         self._decision = outcome
         return outcome
 
@@ -289,7 +346,7 @@ class BaseTransaction:
                 yield from self._rollback_steps("its task was cancelled")
             self._report_doubt(self._cancellation.error or error)
             raise
-        branches = [*self._branches, *[database.message for database in self._databases]]
+        branches = [*self._branches, *[database.message for database in self._databases], *self._scope.prepared]
         timeout = self._vote_timeout
         request = _api.message("CommitRequest")(
             xid=self._hold.xid.bytes, branches=branches, vote_timeout_ms=millis(timeout), session=self._session
@@ -335,6 +392,9 @@ class BaseTransaction:
         self._fix_xid()
         self._rollback_reason = reason or ""
         self._work.has_begun = True
+        yield from self._end_adopted(keep=False)
+        failure = self._scope.failure
+        yield from self._scope.close()
         for database in self._databases:
             yield from database.abandon(self._rollback_reason)
         if doubt := self._doubt():
@@ -343,8 +403,9 @@ class BaseTransaction:
             self._own.abort_if_unreachable(describe(reason or ""))
         try:
             # The reply comes after the cluster's cancels, so the sessions are given back only then.
-            outcome = yield from rollback(self._calls, self._hold.xid, reason, self._own)
-            self._was_aborted_before = _is_earlier_abort(outcome, describe(reason or ""))
+            outcome = yield from self._abort(describe(reason or ""))
+            if failure and not outcome and not self._was_aborted_before:
+                outcome = dataclasses.replace(outcome, retryable=failure.is_conflict)
             self._decision = self._with_doubt(outcome)
             # If it has committed, then with another list of branches: the cluster knows which.
             if not self._decision:
@@ -356,6 +417,23 @@ class BaseTransaction:
         finally:
             self._hold.end()
             yield from self._detach(None if self._decision is None or self._decision else False)
+
+    def _abort(self, reason: str) -> Steps[Decision]:
+        """With the list of the services' branches, the cluster frees their locks at once."""
+        if not self._scope.prepared or self._is_commit_sent:
+            outcome = yield from rollback(self._calls, self._hold.xid, reason, self._own)
+            self._was_aborted_before = _is_earlier_abort(outcome, reason)
+            return outcome
+        request = abort_request(self._hold.xid, self._scope.prepared, reason, self._session)
+        try:
+            reply = yield from self._calls.call("Transactions", "Commit", request, needs_outcome=True, own=self._own)
+        except Refused:
+            # The list may be over a limit. The sweep finds the branches without it.
+            reply = yield from _roll_back(self._calls, self._hold.xid, reason, self._own)
+        yield from await_settlements(self._calls, self._scope, reply)
+        outcome = decision(reply)
+        self._was_aborted_before = not outcome and reason[:_COMPARED_CHARACTERS] not in outcome.reason
+        return outcome
 
     def _settle(self, credentials: dict[int, bytes]) -> Steps[None]:
         """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
@@ -388,10 +466,13 @@ class BaseTransaction:
                 # Nothing else would tell the code behind the block of an abort.
                 yield from self._require_commit_steps()
             else:
+                failure = self._scope.failure_behind(error)
                 # The application's error matters more than an unreachable cluster.
                 with contextlib.suppress(Refused, Unknown, OSError):
-                    yield from self._rollback_steps(describe(error) or type(error).__name__)
+                    yield from self._rollback_steps(failure.text if failure else describe(error) or type(error).__name__)
                 self._report_doubt(error)
+                if failure and not self._decision:
+                    raise Aborted(failure.decision() if self._decision is None else self._decision, self._hold.xid) from error
                 self._explain_failure(error)
 
     def _explain_failure(self, error: BaseException) -> None:
@@ -418,7 +499,7 @@ class BaseTransaction:
         if outcome is None:
             outcome = yield from self._finish_steps()
         if not outcome:
-            cause = next((each.error for each in self._databases if each.error), None)
+            cause = next((each.error for each in self._databases if each.error), self._scope.failure_cause())
             raise Aborted(outcome, self._hold.xid) from cause
 
 
@@ -440,21 +521,18 @@ def get(calls: Calls, xid: uuid.UUID) -> Steps[Status]:
 
 
 def rollback(calls: Calls, xid: uuid.UUID, reason: str, own: OwnXid | None = None) -> Steps[Decision]:
+    return decision((yield from _roll_back(calls, xid, reason, own)))
+
+
+def _roll_back(calls: Calls, xid: uuid.UUID, reason: str, own: OwnXid | None) -> Steps[Any]:
     request = _api.message("RollbackRequest")(xid=xid.bytes, reason=describe(reason or ""))
-    return decision((yield from calls.call("Transactions", "Rollback", request, needs_outcome=True, own=own)))
+    return (yield from calls.call("Transactions", "Rollback", request, needs_outcome=True, own=own))
 
 
 def open_session(calls: Calls, name: str) -> Steps[Any]:
     request = _api.message("OpenSessionRequest")(name=name, instance=os.urandom(16))
     reply = yield from calls.call("Sessions", "Open", request)
     return _api.message("SessionRef")(name=name, epoch=reply.epoch)
-
-
-def enlist(calls: Calls, resource: str, payload: bytes | str, context: TransactionContext | None) -> Steps[None]:
-    context = context or current()
-    data = payload.encode() if isinstance(payload, str) else payload
-    branch = _api.message("Branch")(number=context.branch, resource=resource, payload=data)
-    yield from calls.call("Transactions", "Enlist", _api.message("EnlistRequest")(xid=context.xid.bytes, branches=[branch]))
 
 
 def status(reply: Any) -> Status:

@@ -14,6 +14,7 @@ Names and rows are those of the Rust crate, so the cluster's agent can settle a 
 from __future__ import annotations
 
 import contextlib
+import enum
 import uuid
 import weakref
 from typing import Any
@@ -40,6 +41,8 @@ _READ_ONLY_TRANSACTION, _TRANSACTION_IN_PROGRESS = 1792, 1568
 _ROLLED_BACK = (1402, 1613, 1614)
 # This bit of `connection_id` marks a row that was written at the start of its branch.
 _WRITTEN_AT_START = 1 << 62
+_RELEASE = "SHOW SESSION VARIABLES WHERE Variable_name IN ('version', 'xa_detach_on_prepare')"
+_STILL_ATTACHED = "this MariaDB keeps a prepared branch in its session despite pseudo_slave_mode: use MariaDB 10.11"
 _LOST = "the connection was lost, and the branch with it"
 
 # Connections whose server and table were found in order.
@@ -48,6 +51,19 @@ _checked: weakref.WeakSet[object] = weakref.WeakSet()
 _direct: weakref.WeakSet[object] = weakref.WeakSet()
 # What `_identify` has found, by PyMySQL's socket. A reconnect makes a new one.
 _identities: weakref.WeakKeyDictionary[object, tuple[Any, ...]] = weakref.WeakKeyDictionary()
+# The servers of MariaDB that were seen to release a prepared branch from its session.
+_releasing_servers: set[str] = set()
+_releases: weakref.WeakKeyDictionary[object, _Release] = weakref.WeakKeyDictionary()
+
+
+class _Release(enum.Enum):
+    """How a prepared branch leaves its session."""
+
+    ON_CLOSE = enum.auto()
+    ON_PREPARE = enum.auto()
+    """MySQL with xa_detach_on_prepare."""
+    IN_REPLAY_MODE = enum.auto()
+    """MariaDB."""
 
 
 def _table_in(database: object) -> str:
@@ -58,6 +74,7 @@ class XaBranch(DatabaseBranch):
     holds_connection = True
     _driver: Mysql
     _has_row = _is_read_only = False
+    _release = _Release.ON_CLOSE
     _wants_name = False
     """Whether the row is still to be tried before the work."""
 
@@ -233,8 +250,10 @@ class XaBranch(DatabaseBranch):
 
     def _prepare(self) -> Steps[bool]:
         if not self._is_read_only:
-            server = f"@{self._location[1]}" if self._calls.router.reads_origins else ""
-            self.message.payload = f"{self._connection_id}{server}".encode()
+            if self.is_forgotten:
+                self._release = yield from self._find_release()
+            session = self._connection_id if self._release is _Release.ON_CLOSE else 0
+            self.message.payload = f"{session}@{self._location[1]}".encode()
             try:
                 yield from self._prepare_at_once() if self._takes_compound() else self._prepare_in_steps()
             except Exception as error:
@@ -243,16 +262,55 @@ class XaBranch(DatabaseBranch):
             else:
                 if self._socket is not None:
                     _identities[self._socket] = self._identity
+                yield from self._check_release()
                 return True
         self.message.payload, self.message.may_be_prepared = b"", False
         yield from self._send_end(f"XA END {self._name}")
         return False
 
+    def _find_release(self) -> Steps[_Release]:
+        raw = self._driver.raw
+        if raw not in _releases:
+            settings = {
+                as_text(name): as_text(value) for name, value in (yield from self._driver.execute(_RELEASE)).rows
+            }
+            if "mariadb" in settings["version"].lower():
+                _releases[raw] = _Release.IN_REPLAY_MODE
+            else:
+                _releases[raw] = (
+                    _Release.ON_PREPARE if settings.get("xa_detach_on_prepare") == "ON" else _Release.ON_CLOSE
+                )
+        return _releases[raw]
+
+    def _check_release(self) -> Steps[None]:
+        """A pool that resets a connection with an attached branch loses the commit, so such a connection is closed."""
+        if self._release is _Release.ON_PREPARE:
+            self.holds_connection = self._driver.may_have_left_transaction()
+        elif self._release is _Release.IN_REPLAY_MODE:
+            if self._location[1] not in _releasing_servers:
+                if (yield from self._driver.value("SELECT @@in_transaction")):
+                    raise Refusal(_STILL_ATTACHED)
+                _releasing_servers.add(self._location[1])
+            self.holds_connection = False
+
+    @property
+    def _prepare_statement(self) -> str:
+        mode = "SET STATEMENT pseudo_slave_mode=1 FOR " if self._release is _Release.IN_REPLAY_MODE else ""
+        return f"{mode}XA PREPARE {self._name}"
+
+    @property
+    def _forget_session(self) -> str:
+        """An agent would kill the session that the row names, although that does other work by then."""
+        gtrid, bqual = self._key.split(",")
+        return f"UPDATE {self._table} SET connection_id = 0 WHERE gtrid = {gtrid} AND bqual = {bqual}"
+
     def _prepare_at_once(self) -> Steps[None]:
         insert = "" if self._has_row else f"{self._insert} VALUES ({self._key}, {self._connection_id}); "
+        if self._release is _Release.IN_REPLAY_MODE:
+            insert += f"{self._forget_session}; "
         self.message.may_be_prepared = True
         yield from self._send_end(
-            f"IF {self._is_same_session} THEN {insert}XA END {self._name}; XA PREPARE {self._name}; "
+            f"IF {self._is_same_session} THEN {insert}XA END {self._name}; {self._prepare_statement}; "
             f"ELSE SIGNAL SQLSTATE 'XAE04' SET MYSQL_ERRNO = {_XAER_NOTA}; END IF"
         )
 
@@ -261,9 +319,11 @@ class XaBranch(DatabaseBranch):
             yield from self._write_row(self._connection_id)
         if not self._has_row:
             raise Refusal(_LOST, retryable=True)
+        if self._release is _Release.IN_REPLAY_MODE:
+            yield from self._driver.control(self._forget_session)
         yield from self._send_end(f"XA END {self._name}")
         self.message.may_be_prepared = True
-        yield from self._driver.control(f"XA PREPARE {self._name}")
+        yield from self._driver.control(self._prepare_statement)
 
     def _send_end(self, sql: str) -> Steps[None]:
         """After a reconnect, the session has no such branch."""

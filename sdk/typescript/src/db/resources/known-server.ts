@@ -26,8 +26,8 @@ export interface KnownServer {
 }
 
 /** Statements whose only value, `evidence`, is the payload of the branch. They fail unless the assumptions hold. */
-export function selectEvidence({ startedAt, system, timeline, startedMs }: KnownServer, hasPosition: boolean): string {
-  const position = hasPosition && startedMs ? `, '+', pg_current_wal_insert_lsn() - '0/0', '-${startedMs}'` : "";
+export function selectEvidence({ startedAt, system, timeline, startedMs }: KnownServer): string {
+  const position = startedMs ? `, '+', pg_current_wal_insert_lsn() - '0/0', '-${startedMs}'` : "";
   return "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
     + `AND pg_postmaster_start_time() = '${startedAt}' AND current_setting('verdict.branch', true) = 'open' `
     + `AND ${IS_LOGIN_ROLE} THEN concat(pg_current_xact_id(), '@${system}/${timeline}'${position}) `

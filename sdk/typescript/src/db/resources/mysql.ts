@@ -19,6 +19,7 @@ import {
   COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, XAER_RMFAIL, checkServer, createTables, hasErrno, isEmptyDatabase, isMysqlError, probe,
   sourceCodeOf,
 } from "../mysql-server.js";
+import { type Borrow, borrowing, joiningMysqlPool, plainly } from "./joining.js";
 import { KEPT_WRITES, hasRollbackWarning, isOnlyTemporary } from "./kept-writes.js";
 
 /** "VRDT". */
@@ -31,6 +32,12 @@ const READ_ONLY_TRANSACTION = 1792;
 const XA_ROLLED_BACK = [1402, 1613, 1614];
 /** Bit 62 of `connection_id`. */
 const WRITTEN_AT_START = 1n << 62n;
+/** Older servers lack the setting, and keep a prepared branch in its session. */
+const DETACHES = "SELECT 1 FROM DUAL WHERE /*!80029 @@xa_detach_on_prepare OR */ 0";
+const STILL_ATTACHED = "the server keeps a prepared branch in its session, so a called service cannot use it";
+
+/** The MariaDB servers that were seen to release a prepared branch from its session. */
+const detachingServers = new Set<string>();
 
 interface XaBranch {
   /** Quoted. */
@@ -38,9 +45,12 @@ interface XaBranch {
   key: string;
   readOnly: boolean;
   takesCompounds: boolean;
+  isMariadb: boolean;
+  /** Whether a called service prepares it, and leaves its end to the cluster. */
+  isJoined: boolean;
   /** Whether it writes its row at the start. */
   isNamed: boolean;
-  /** The end of its payload: the server, if the cluster reads that. */
+  /** The end of its payload: the server. */
   origin: string;
 }
 
@@ -98,7 +108,10 @@ async function createBranchesTable(db: Driver): Promise<void> {
 }
 
 /** A MariaDB or MySQL database that the cluster has as a resource. */
-export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolConnection> {
+export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolConnection, Pool = MysqlPool<Connection>> {
+  /** The pool, but within a transaction its statements and connections work in that transaction's branch. */
+  declare readonly pool: Pool;
+
   private constructor(
     /** Its name in the cluster's configuration. */
     readonly resource: string,
@@ -109,6 +122,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
     private readonly takesCompounds: boolean,
     private hasTable: boolean,
     private readonly history: CallHistory,
+    private readonly isMariadb: boolean,
   ) {}
 
   /**
@@ -116,10 +130,16 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
    * `verdict_branches` if it is missing; in an empty database, the first branch does. The pool must name the same database as the
    * cluster does.
    */
-  static async open<Connection extends MysqlPoolConnection>(
-    client: Client, resource: string, pool: MysqlPool<Connection>,
-  ): Promise<MysqlResource<Connection>> {
-    return MysqlResource.openWith(client, resource, connectMysql(pool));
+  static async open<Connection extends MysqlPoolConnection, Pool = MysqlPool<Connection>>(
+    client: Client, resource: string, pool: Pool & MysqlPool<Connection>,
+  ): Promise<MysqlResource<Connection, Pool>> {
+    const opened = await MysqlResource.openWith(client, resource, plainly(connectMysql(pool)));
+    return Object.assign(opened, { pool: joiningMysqlPool(pool, opened.borrowing()) });
+  }
+
+  /** @internal */
+  borrowing(): Borrow {
+    return borrowing(this.client, this.resource, this, (transaction, number) => this.begin(transaction, number));
   }
 
   /** @internal */
@@ -130,7 +150,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
       throw new RangeError(`${resource}: the name is longer than ${MAX_RESOURCE} bytes, the maximum in an XA name`);
     }
     const cluster = await client.clusterId();
-    const [lease, { database, takesCompounds, isEmpty, expectsCalls }] = await takeLive(connect, async (connection) => {
+    const [lease, { database, takesCompounds, isEmpty, expectsCalls, isMariadb }] = await takeLive(connect, async (connection) => {
       probeMysql2(connection);
       const db = mysqlDriver(connection);
       const name = await checkServer(db, resource, true);
@@ -141,33 +161,32 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
       // MySQL has no compound statements. A proxy, which has ids of its own, may look for XA at the start of a statement.
       const { threadId = null } = connection as { threadId?: number };
       const direct = await db.run("SELECT 1 FROM DUAL WHERE VERSION() LIKE '%MariaDB%' AND CONNECTION_ID() = ?", [threadId]);
+      const isMariadb = (await db.run("SELECT 1 FROM DUAL WHERE VERSION() LIKE '%MariaDB%'", [])).rows.length > 0;
       const expectsCalls = await hasSuspectProcedure(db);
       // Without autocommit, the queries have begun a transaction.
       await db.run(COMMIT, []);
-      return { database: name, takesCompounds: direct.rows.length > 0, isEmpty, expectsCalls };
+      return { database: name, takesCompounds: direct.rows.length > 0, isEmpty, expectsCalls, isMariadb };
     });
     lease.end(true);
-    // A branch of an unknown resource could stay prepared for ever. An older cluster checks the name only when a branch registers.
-    const trial = client.transaction();
-    await trial.enlist(resource, "");
-    // If the rollback gets lost, the transaction's timeout has the same effect.
-    await trial.rollback("a program has checked whether the resource is configured").catch(() => undefined);
-    return new MysqlResource(resource, client, cluster, database, connect, takesCompounds, !isEmpty, { expectsCalls });
+    return new MysqlResource(resource, client, cluster, database, connect, takesCompounds, !isEmpty, { expectsCalls }, isMariadb);
   }
 
   /** Begins a branch in a session of the database. With `readOnly` the server rejects writes, and nothing is prepared. */
   enlist(transaction: Transaction, { readOnly = false } = {}): Promise<MysqlSession<Connection>> {
-    return transaction.beginLocal(this.resource, (number) => this.begin(transaction, number, readOnly));
+    const begin = () => transaction.beginLocal(this.resource, (number) => this.begin(transaction, number, readOnly));
+    // A writer must not get a read-only session.
+    return readOnly ? begin() : transaction.sessions.enlist(this, {}, begin);
   }
 
   /** @internal */
   async begin(transaction: Transaction, number: number, readOnly = false): Promise<MysqlSession<Connection>> {
     const key = xaKey(this.cluster, transaction.id, number, this.resource);
-    const { database, takesCompounds } = this;
-    const branch = { database, key, readOnly, takesCompounds, isNamed: this.client.caller.namesBranches && !readOnly, origin: "" };
-    const [lease, evidence] = await takeLive(this.connect, async (connection) => {
+    const { database, takesCompounds, isMariadb } = this;
+    const isNamed = this.client.caller.namesBranches && !readOnly;
+    const branch = { database, key, readOnly, takesCompounds, isMariadb, isJoined: transaction.isJoined, isNamed, origin: "" };
+    const [lease, evidence] = await takeLive(transaction.limitWait(this.resource, this.connect), async (connection) => {
       const server = await verifyDatabase(this.client, this.resource, connection);
-      if (this.client.caller.sendsOrigins) branch.origin = `@${server}`;
+      branch.origin = `@${server}`;
       if (!this.hasTable && !readOnly) await this.#createTable(mysqlDriver(connection));
       return startBranch(branch, (sql) => runControl(connection, sql));
     });
@@ -206,6 +225,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
   #restarts = 0;
+  /** Whether PREPARE releases the branch from its session. */
+  #detaches = false;
 
   /** @internal */
   constructor(
@@ -220,6 +241,11 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     this.connection = this.#guard.connection;
     this.query = this.connection.query;
     this.execute = this.connection.execute;
+  }
+
+  /** @internal */
+  get errors(): unknown[] {
+    return this.#guard.errors;
   }
 
   /** Makes the session a `Driver`, for the outbox and the inbox. */
@@ -253,7 +279,10 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
         return { vote: "READ_ONLY", staysOpen: true };
       }
       if (this.#state === "busy") this.#state = "prepared";
-      return { vote: "PREPARED", payload };
+      if (!this.#detaches) return { vote: "PREPARED", payload };
+      if (await this.#hasDetached()) return { vote: "PREPARED", payload: `0${this.branch.origin}` };
+      await this.settle("ABORTED");
+      return { vote: "REFUSED", reason: { text: `${this.resource}: ${STILL_ATTACHED}` } };
     } catch (error) {
       const text = `${this.resource}: ${messageOf(error)}`;
       if (!isMysqlError(error) || !(await this.#rollBack())) {
@@ -281,11 +310,43 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     this.#release(false);
   }
 
+  /**
+   * A pool may reset a connection. With a branch still in it, a later XA COMMIT would report success and commit nothing.
+   * @internal
+   */
+  forget(): void {
+    this.#release(this.#detaches);
+  }
+
+  async #hasDetached(): Promise<boolean> {
+    const { isMariadb, origin } = this.branch;
+    if (!isMariadb || detachingServers.has(origin)) return true;
+    const { rows } = await mysqlDriver(this.lease.connection).run("SELECT 1 FROM DUAL WHERE @@in_transaction = 0", []);
+    if (rows.length > 0) detachingServers.add(origin);
+    return rows.length > 0;
+  }
+
+  /** The statements that prepare a branch and release it from its session. Its row names no session, so that no agent kills one. */
+  #detachingStatements(): string[] {
+    const { database, key, isMariadb } = this.branch;
+    const [gtrid, bqual] = key.split(",");
+    const update = `UPDATE ${database}.verdict_branches SET connection_id = 0 WHERE gtrid = ${gtrid} AND bqual = ${bqual}`;
+    return [
+      this.evidence === "due" ? insertEvidence(this.branch, "0") : update,
+      `XA END ${key},${FORMAT_ID}`,
+      `${isMariadb ? "SET STATEMENT pseudo_slave_mode=1 FOR " : ""}XA PREPARE ${key},${FORMAT_ID}`,
+    ];
+  }
+
   /** False if the transaction is read-only. The server does not show that in another way. */
   async #prepareWithEvidence(): Promise<boolean> {
-    const statements = ["END", "PREPARE"].map((verb) => `XA ${verb} ${this.branch.key},${FORMAT_ID}`);
+    let statements = ["END", "PREPARE"].map((verb) => `XA ${verb} ${this.branch.key},${FORMAT_ID}`);
     if (this.evidence === "due") statements.unshift(insertEvidence(this.branch, "CONNECTION_ID()"));
     try {
+      if (this.branch.isJoined && this.#state === "open") {
+        this.#detaches = this.branch.isMariadb || (await mysqlDriver(this.lease.connection).run(DETACHES, [])).rows.length > 0;
+      }
+      if (this.#detaches) statements = this.#detachingStatements();
       for (const sql of this.branch.takesCompounds ? [compound(statements)] : statements) await this.#send(sql);
       return true;
     } catch (error) {

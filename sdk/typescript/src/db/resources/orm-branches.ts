@@ -1,21 +1,21 @@
 /** Branches on connections from an ORM's pool. The ORM begins its own transaction there, which the guard adopts as the branch. */
 
-import { EventEmitter } from "node:events";
 import { ormHandleOf } from "../../adapters/adapt.js";
 import type { OpenBranch, OrmBranch, OrmHandle } from "../../adapters/orm.js";
 import type { Client } from "../../client/client.js";
 import { hasMethod, kindOf } from "../../core/shapes.js";
-import { type DriverConnection, type Guard, guardOf } from "../../guards/guard.js";
-import type { LocalBranch, Transaction } from "../../transaction/transaction.js";
+import { guardOf } from "../../guards/guard.js";
+import type { Transaction } from "../../transaction/transaction.js";
 import { isMariadbConnector } from "../driver.js";
 import type { Connect, MysqlPoolConnection } from "../lease.js";
 import type { PoolConnection } from "../postgres-types.js";
+import { type Session, plainly, withCallbacks } from "./joining.js";
 import { MysqlResource } from "./mysql.js";
 import { beginPostgres } from "./postgres.js";
 
-type Session = LocalBranch & { connection: object };
-
-export type Enlist = <Handle>(transaction: Transaction, begin: (open: OpenBranch) => Promise<OrmBranch<Handle>>) => Promise<Handle>;
+export type Enlist = <Handle>(
+  transaction: Transaction, options: object, begin: (open: OpenBranch) => Promise<OrmBranch<Handle>>,
+) => Promise<Handle>;
 
 /** `method` distinguishes the ORM's main object from its others. */
 export function requireOrm(orm: unknown, method: string, expected: string): OrmHandle {
@@ -24,9 +24,10 @@ export function requireOrm(orm: unknown, method: string, expected: string): OrmH
   return handle;
 }
 
-export async function openOrm(client: Client, resource: string, { dialect, connect }: OrmHandle): Promise<Enlist> {
+export async function openOrm(client: Client, resource: string, { dialect, connect: take }: OrmHandle): Promise<Enlist> {
+  const connect = plainly(take);
   const mysql = dialect === "mysql" ? await MysqlResource.openWith(client, resource, connect as Connect<MysqlPoolConnection>) : undefined;
-  return (transaction, begin) => {
+  return (transaction, options, begin) => {
     let branch: Awaited<ReturnType<typeof begin>>;
     const beginSession = async (number: number): Promise<Session> => {
       let opening: Promise<Session> | undefined;
@@ -47,23 +48,9 @@ export async function openOrm(client: Client, resource: string, { dialect, conne
       guardOf(session.connection)!.adopt();
       return session;
     };
-    return transaction.beginLocal(resource, beginSession, (hooks) => {
+    return transaction.sessions.enlist(connect, options, () => transaction.beginLocal(resource, beginSession, (hooks) => {
       hooks.add(branch);
       return branch.handle;
-    });
+    }));
   };
-}
-
-/** A guarded connection of `mysql2/promise` in the form of plain `mysql2`. */
-function withCallbacks(guard: Guard<object>): object {
-  const connection = guard.connection as DriverConnection & { execute: DriverConnection["query"] };
-  const send = (method: "query" | "execute") => (...values: unknown[]) => {
-    if (typeof values.at(-1) !== "function") {
-      guard.admitStream(values[0]);
-      return (connection.connection as typeof connection)[method](...values);
-    }
-    connection[method](...values);
-    return new EventEmitter();
-  };
-  return { connection, query: send("query"), execute: send("execute"), escapeId: connection.escapeId, promise: () => connection };
 }

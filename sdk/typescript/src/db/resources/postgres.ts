@@ -16,6 +16,7 @@ import { postgresDriver } from "../driver.js";
 import { type Connect, type Lease, type PostgresPool, takeLive } from "../lease.js";
 import { type PoolConnection, type QueryResult, type Queryable, type ServerError, isServerError } from "../postgres-types.js";
 import { IS_LOGIN_ROLE, LEAVE_ROLE_FOR_PREPARE, MAY_HAVE_TRIGGERS } from "./deferred-triggers.js";
+import { borrowing, joiningPostgresPool, plainly } from "./joining.js";
 import {
   type KnownServer, STARTED_AT, UNDO, isOutsideOfTransaction, isRaisedByPrepare, isWrongAssumption, selectEvidence,
 } from "./known-server.js";
@@ -45,6 +46,8 @@ const IDENTITY = `SELECT ${SYSTEM}::text AS system, ${TIMELINE}::text AS timelin
 const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
   AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
     WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))`;
+/** A called service cannot keep a branch open until the outcome. Prepared, the branch keeps its locks, and NOTIFY is refused. */
+const NUMBER = "SELECT pg_current_xact_id()::text AS transaction";
 const LEAVE_ROLE = "SELECT session_user AS login, current_setting('role') AS role; SET SESSION AUTHORIZATION DEFAULT; SET ROLE NONE";
 const RESTORE_ROLE = "SELECT set_config('session_authorization', $1, false), set_config('role', $2, false)";
 const INSUFFICIENT_PRIVILEGE = "42501";
@@ -80,16 +83,19 @@ export function evidenceOf(transaction: string, system: string, timeline: string
 }
 
 /** A PostgreSQL database that the cluster has as a resource, with the same login role. */
-export class PostgresResource<Connection extends PoolConnection = PoolConnection> {
+export class PostgresResource<Connection extends PoolConnection = PoolConnection, Pool = PostgresPool<Connection>> {
+  /** The pool, but within a transaction its statements and connections work in that transaction's branch. */
+  readonly pool: Pool;
   private readonly connect: Connect<Connection>;
 
   constructor(
     private readonly client: Client,
     /** Its name in the cluster's configuration. */
     readonly resource: string,
-    pool: PostgresPool<Connection>,
+    pool: Pool & PostgresPool<Connection>,
   ) {
-    this.connect = connectPostgres(pool);
+    this.connect = plainly(connectPostgres(pool));
+    this.pool = joiningPostgresPool(pool, borrowing(client, resource, this, (transaction, number) => this.#begin(transaction, number)));
   }
 
   /**
@@ -97,7 +103,11 @@ export class PostgresResource<Connection extends PoolConnection = PoolConnection
    * `commit` and `rollback` of `transaction` do.
    */
   enlist(transaction: Transaction): Promise<PostgresSession<Connection>> {
-    return transaction.beginLocal(this.resource, (number) => beginPostgres(this.client, this.resource, this.connect, transaction, number));
+    return transaction.sessions.enlist(this, {}, () => transaction.beginLocal(this.resource, (number) => this.#begin(transaction, number)));
+  }
+
+  #begin(transaction: Transaction, number: number): Promise<PostgresSession<Connection>> {
+    return beginPostgres(this.client, this.resource, this.connect, transaction, number);
   }
 }
 
@@ -105,7 +115,7 @@ export async function beginPostgres<Connection extends PoolConnection>(
   client: Client, resource: string, connect: Connect<Connection>, transaction: Transaction, number: number,
 ): Promise<PostgresSession<Connection>> {
   const cluster = await client.clusterId();
-  const [taken, namedBegin] = await takeLive(connect, async (connection) => {
+  const [taken, namedBegin] = await takeLive(transaction.limitWait(resource, connect), async (connection) => {
     await client.databases.verify(resource, postgresDriver(connection), connection);
     if (client.caller.namesBranches) return beginNamed(BEGIN, connection, connect, cluster, transaction.id);
     probePg(await connection.query(BEGIN));
@@ -113,7 +123,7 @@ export async function beginPostgres<Connection extends PoolConnection>(
   });
   const lease = namedBegin ? transaction.kept.wrap(taken) : taken;
   const name = nameOf(cluster, transaction.id, number);
-  return new PostgresSession(resource, connect, lease, name, transaction.work, client.caller.sendsOrigins, namedBegin);
+  return new PostgresSession(resource, connect, lease, name, transaction.work, namedBegin, transaction.isJoined);
 }
 
 /** A session in which the application works on its branch. */
@@ -140,13 +150,18 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     private readonly name: string,
     /** The same for all branches of a transaction. */
     private readonly siblings: object,
-    private readonly sendsPosition: boolean,
     begin = BEGIN,
+    private readonly isJoined = false,
   ) {
     this.#guard = new Guard(lease.connection, resource, async () => {
       return ((await this.#send(`ROLLBACK; ${begin}`)) as unknown as QueryResult[])[0];
     });
     this.connection = this.#guard.connection;
+  }
+
+  /** @internal */
+  get errors(): unknown[] {
+    return this.#guard.errors;
   }
 
   /** Runs a statement in the branch. */
@@ -191,7 +206,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
       changesRoles.add(this.pool);
       await this.#send(LEAVE_ROLE_FOR_PREPARE);
     }
-    const number = transaction ?? (await this.#send(NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;
+    const number = transaction ?? (await this.#send(this.isJoined ? NUMBER : NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;
     if (number === undefined) {
       // Its commit would deliver notifications and free locks, so it waits for the outcome.
       if (this.#state === "busy") this.#state = "read-only";
@@ -202,7 +217,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     const identity = identities.get(key) ?? (await this.#send(IDENTITY)).rows[0];
     identities.set(key, identity);
     if (transaction) lastServers.set(this.pool, { ...identity, startedMs: position?.split("-")[1] });
-    return evidenceOf(number, identity.system, identity.timeline, this.sendsPosition ? position : undefined);
+    return evidenceOf(number, identity.system, identity.timeline, position);
   }
 
   #leaveRole(): string {
@@ -224,7 +239,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** Takes one message. Returns undefined if an assumption was wrong, and nothing is prepared. */
   async #checkAndPrepare(server: KnownServer): Promise<LocalVote | undefined> {
     try {
-      const message = `${this.#leaveRole()} ${selectEvidence(server, this.sendsPosition)}; PREPARE TRANSACTION '${this.name}'`;
+      const message = `${this.#leaveRole()} ${selectEvidence(server)}; PREPARE TRANSACTION '${this.name}'`;
       const payload: string = ((await this.#send(message)) as unknown as QueryResult[]).at(-2)!.rows[0].evidence;
       this.#number = payload.split("@")[0];
       return this.#votePrepared(payload);

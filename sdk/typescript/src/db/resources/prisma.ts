@@ -39,7 +39,7 @@ export class PrismaResource<TransactionClient> {
   /** Begins a branch, and returns the client that works in it. */
   enlist(transaction: Transaction, options: PrismaOptions = {}): Promise<TransactionClient> {
     if (typeof options !== "object") throw new TypeError(`${this.resource}: pass the isolation level as { isolationLevel }`);
-    return this.enlistOrm(transaction, (open) => new Promise((begun, failed) => {
+    return this.enlistOrm(transaction, options, (open) => new Promise((begun, failed) => {
       // Prisma's transaction lasts as long as this function.
       const stayOpen = (handle: TransactionClient) => new Promise<void>((commit, rollBack) => {
         const afterEnd = (isCommitted: boolean) => {

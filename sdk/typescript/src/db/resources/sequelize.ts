@@ -32,6 +32,6 @@ export class SequelizeResource<SequelizeTransaction> {
     if (typeof options !== "object" || (options as { transaction?: unknown }).transaction) {
       throw new TypeError(`${this.resource}: a branch takes options such as { isolationLevel }, and has no parent transaction`);
     }
-    return this.enlistOrm(transaction, (open) => this.#branches.begin<SequelizeTransaction>(transaction, open, options));
+    return this.enlistOrm(transaction, options, (open) => this.#branches.begin<SequelizeTransaction>(transaction, open, options));
   }
 }

@@ -36,7 +36,7 @@ export class TypeOrmResource<Manager> {
   /** Begins a branch, and returns the `EntityManager` that works in it. */
   enlist(transaction: Transaction, options: TypeOrmOptions = {}): Promise<Manager> {
     if (typeof options !== "object") throw new TypeError(`${this.resource}: pass the isolation level as { isolationLevel }`);
-    return this.enlistOrm(transaction, async (open) => {
+    return this.enlistOrm(transaction, options, async (open) => {
       refuseOuterTransaction(this.resource, this.dataSource);
       const branch = await beginTypeOrm<Manager>(this.dataSource, open, options);
       this.#enlisted.add(transaction);

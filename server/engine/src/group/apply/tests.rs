@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::FutureExt as _;
 use verdict_client::SystemClock;
 use verdict_protocol::{
-    ClusterId, ClusterVersion, Reason, ReasonCode, Secret, Settings,
-    internal::{Command, Entry, Reply, Request, Unloading},
+    ClusterId, ClusterVersion, Command, Entry, Reason, ReasonCode, Reply, Request, Secret, Settings, Unloading,
 };
 
 use super::*;

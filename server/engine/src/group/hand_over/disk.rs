@@ -34,7 +34,7 @@ pub(crate) async fn watch(replica: Replica, peers: Arc<GrpcPeers>) {
     }
 }
 
-/// A node of an earlier release does not answer the question, and may be faster.
+/// A node that does not answer the question may be faster.
 async fn faster_voters(replica: &Replica, peers: &GrpcPeers, waited: Duration) -> Vec<NodeId> {
     let (own, latencies) = (replica.status().node, peers.ask_disk_latencies().await);
     let is_slow = |voter: &NodeId| {

@@ -18,7 +18,7 @@ use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use verdict_protocol::ResourceName;
-use verdict_raft_log::{NodeId, Replica, Status, internal::since_reply};
+use verdict_raft_log::{NodeId, Replica, Status, since_reply};
 
 use self::links::LinkWatch;
 use super::Group;

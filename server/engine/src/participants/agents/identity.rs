@@ -2,15 +2,11 @@
 //!
 //! After a failover or restore a database is in doubt: it may hold a prepared branch of a commit that the cluster has
 //! forgotten. A new confirmation clears the doubt, or a [review](super::failovers) that finds all commits.
-//! Before cluster version 7, each agent remembers by itself.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
-use verdict_protocol::{
-    ClusterVersion, Ledger,
-    internal::{Command, KnownIdentity, ResourceKind, known_identity, known_server, losses},
-};
+use verdict_protocol::{Command, KnownIdentity, Ledger, ResourceKind, known_identity, known_server, losses};
 
 use super::Database;
 use crate::participants::inquirer::LocalInquirer;
@@ -74,7 +70,7 @@ impl<'a> Trust<'a> {
     pub(super) async fn record_identity(&mut self) {
         let Database { name, agent, .. } = self.database;
         let LocalInquirer { group, replica, .. } = self.inquirer;
-        if group.version() < ClusterVersion::V7 || !self.database.is_in_use(group) {
+        if !self.database.is_in_use(group) {
             return;
         }
         let (known, confirmation) = self.read();

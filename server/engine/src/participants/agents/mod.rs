@@ -29,7 +29,7 @@ use verdict_participant::{
     ResourceManager,
     xa::{Agent, XaDatabase},
 };
-use verdict_protocol::{ResourceName, internal::ResourceKind};
+use verdict_protocol::{ResourceKind, ResourceName};
 use verdict_raft_log::Replica;
 
 pub(super) use self::sweeps::new_sweep;

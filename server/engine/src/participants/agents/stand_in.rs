@@ -1,4 +1,7 @@
-//! The leader stands in for applications whose own statements do not reach the database in time.
+//! The leader settles branches in the place of their applications, before it replies to Commit.
+//!
+//! It always does so for the branches that called services have prepared and forgotten. It also does so while the
+//! applications' own statements do not reach the database in time.
 //!
 //! PREPARE returns a connection to a pooler such as PgBouncer. If its pool is full, the next client takes the connection
 //! and waits for the prepared rows, and COMMIT PREPARED queues behind that client.
@@ -15,20 +18,25 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
 use verdict_participant::{Settle, settle, xa::sessions::Reading};
 use verdict_protocol::{
-    BranchId, BranchNumber, Instruction, Ledger, Outcome, Phase, ResourceName, Settlement, Xid, internal::Request,
+    BranchId, BranchNumber, Instruction, Ledger, ListedBranch, Outcome, Phase, Request, Settlement, Xid,
 };
 
 use super::{Agents, Database};
-use crate::{group::Group, panics::catch_in_driver};
+use crate::{group::Group, panics::catch_in_driver, tasks::Tasks};
 
 /// An application that reaches its database has settled a branch this long after the decision.
 const LATE: Duration = Duration::from_millis(100);
 const PERIOD: Duration = Duration::from_secs(10);
 /// The longest delay of a reply. A slower agent would hold up all applications, so that also ends the period.
 const TIME_LIMIT: Duration = Duration::from_millis(250);
+/// The same for forgotten branches. The caller's own branches wait for the reply, and count as left behind after a second.
+const FORGOTTEN_LIMIT: Duration = Duration::from_millis(700);
 
 /// What the leader has seen of late branches in one database.
 #[derive(Debug, Default)]
@@ -56,35 +64,100 @@ impl Lateness {
     }
 }
 
-/// The databases in which the leader settles a transaction's branches before it replies.
+/// The branches of one Commit that the leader settles before it replies.
 #[derive(Debug)]
-pub(crate) struct StandIn(Vec<Arc<Database>>);
+pub(crate) struct StandIn(Vec<Task>);
+
+#[derive(Debug)]
+struct Task {
+    database: Arc<Database>,
+    number: BranchNumber,
+    payload: Bytes,
+    is_forgotten: bool,
+}
 
 impl Agents {
-    /// `None` if the applications of all these resources settle their branches in time.
-    pub(crate) fn stand_in<'a>(&self, resources: impl Iterator<Item = &'a ResourceName>) -> Option<StandIn> {
+    /// `None` if the applications settle all these branches in time.
+    pub(crate) fn stand_in(&self, branches: &[ListedBranch], forgotten: &BTreeSet<BranchNumber>) -> Option<StandIn> {
         let now = Instant::now();
-        let mut databases: Vec<Arc<Database>> = Vec::new();
-        for database in resources.filter_map(|name| self.0.get(name)) {
-            if database.lateness.lock().stands_in(now) && !databases.iter().any(|it| it.name == database.name) {
-                databases.push(Arc::clone(database));
-            }
-        }
-        (!databases.is_empty()).then_some(StandIn(databases))
+        let task = |ListedBranch { branch, vote }: &ListedBranch| {
+            let database = self.0.get(&branch.resource).filter(|_| vote.is_some())?;
+            let is_forgotten = forgotten.contains(&branch.number);
+            let is_needed = is_forgotten || database.lateness.lock().stands_in(now);
+            is_needed.then(|| Task {
+                database: Arc::clone(database),
+                number: branch.number,
+                payload: branch.payload.clone(),
+                is_forgotten,
+            })
+        };
+        let tasks: Vec<_> = branches.iter().filter_map(task).collect();
+        (!tasks.is_empty()).then_some(StandIn(tasks))
     }
 }
 
 impl StandIn {
+    /// Returns the branches that have ended as decided, if all have done so in time for the reply.
+    ///
+    /// In a burst of commits, branches that gave up their places in the queue would come back as slower work of the
+    /// coordinator. So the work goes on after the reply.
+    pub(crate) async fn settle_before_reply(self, group: &Arc<Group>, xid: Xid, tasks: &Tasks) -> Vec<BranchNumber> {
+        let (send, done) = oneshot::channel();
+        let group = Arc::clone(group);
+        tasks.spawn(async move { drop(send.send(self.settle(&group, xid).await)) });
+        timeout(FORGOTTEN_LIMIT, done).await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
     /// Returns the branches that have ended as decided.
-    pub(crate) async fn settle(&self, group: &Arc<Group>, xid: Xid) -> Vec<BranchNumber> {
-        let settles: Vec<_> = self.0.iter().map(|database| database.settle_for_client(group, xid)).collect();
-        join_all(settles).await.concat()
+    async fn settle(&self, group: &Arc<Group>, xid: Xid) -> Vec<BranchNumber> {
+        let settles: Vec<_> = self.0.iter().map(|task| task.run(group, xid)).collect();
+        let done: Vec<_> = join_all(settles).await.into_iter().flatten().collect();
+        if !done.is_empty() {
+            // If this is lost, the coordinator sends the outcome, and the branch's evidence answers it.
+            let branches = done.iter().map(|number| (*number, Settlement::Done)).collect();
+            drop(group.request(Request::ReportSettled { xid, branches }).await);
+        }
+        done
+    }
+}
+
+impl Task {
+    /// Returns the number if the branch has ended as decided. Otherwise it is left to the client and the coordinator.
+    async fn run(&self, group: &Group, xid: Xid) -> Option<BranchNumber> {
+        let branch = BranchId { xid, number: self.number };
+        let outcome = group.read(|ledger, _| self.due_outcome(ledger, branch))?;
+        let resource = self.database.name.clone();
+        let request = Settle { stamp: group.stamp()?, branch, resource, payload: self.payload.clone() };
+        let agent = &self.database.agent;
+        let settled = if self.is_forgotten {
+            Ok(catch_in_driver(agent.settle_for_application(request, outcome)).await)
+        } else {
+            timeout(TIME_LIMIT, catch_in_driver(settle(&**agent, request, outcome))).await
+        };
+        if settled.is_err() {
+            self.database.lateness.lock().end_period(Instant::now());
+        }
+        (settled.ok()?.ok()?.settlement == Settlement::Done).then_some(self.number)
+    }
+
+    /// Only the ledger says what becomes of a branch: the call may be late, or list other branches than an earlier one.
+    fn due_outcome(&self, ledger: &Ledger, branch: BranchId) -> Option<Outcome> {
+        let (Instruction::Commit(outcome) | Instruction::Rollback(outcome)) = ledger.instruction(branch) else {
+            return None;
+        };
+        let outcome = outcome.value();
+        let is_due = match ledger.transaction(branch.xid).and_then(|open| open.branches.get(&branch.number)) {
+            Some(record) => record.resource == self.database.name && record.client_settles && record.awaits_settling(),
+            // A transaction that was aborted before its Commit lists nothing.
+            None => self.is_forgotten && outcome == Outcome::Aborted,
+        };
+        is_due.then_some(outcome)
     }
 }
 
 impl Database {
     /// Settles the late branches for which sessions of this reading wait.
-    pub(super) async fn settle_late_blockers(&self, group: &Arc<Group>, reading: &Reading) {
+    pub(super) async fn settle_late_blockers(self: &Arc<Self>, group: &Arc<Group>, reading: &Reading) {
         if !self.agent.database().sessions().is_some_and(|sessions| sessions.frees_connection_at_prepare()) {
             return;
         }
@@ -94,13 +167,17 @@ impl Database {
         join_all(settles).await;
     }
 
-    async fn settle_if_late(&self, group: &Arc<Group>, xid: Xid) {
+    async fn settle_if_late(self: &Arc<Self>, group: &Arc<Group>, xid: Xid) {
         let decided_at = group.read(|ledger, _| match ledger.transaction(xid)?.phase {
             Phase::Decided { at, .. } => Some(at),
             _ => None,
         });
         let age = || decided_at.map_or(Duration::ZERO, |at| Duration::from_millis(group.now().since(at)));
-        if age() < LATE || self.settle_for_client(group, xid).await.is_empty() {
+        if age() < LATE {
+            return;
+        }
+        let stand_in = group.read(|ledger, _| self.branches_in_doubt(ledger, xid));
+        if stand_in.settle(group, xid).await.is_empty() {
             return;
         }
         let age = age();
@@ -112,42 +189,17 @@ impl Database {
         }
     }
 
-    /// Returns the branches that have ended as decided. The others are left to the client, and then to the coordinator.
-    async fn settle_for_client(&self, group: &Arc<Group>, xid: Xid) -> Vec<BranchNumber> {
-        let Some(stamp) = group.stamp() else { return Vec::new() };
-        let due = group.read(|ledger, _| self.due_branches(ledger, xid));
-        let settle_one = async |(branch, payload, outcome): (BranchId, Bytes, Outcome)| {
-            let request = Settle { stamp, branch, resource: self.name.clone(), payload };
-            let Ok(settled) = timeout(TIME_LIMIT, catch_in_driver(settle(&*self.agent, request, outcome))).await else {
-                self.lateness.lock().end_period(Instant::now());
-                return None;
-            };
-            settled.is_ok_and(|it| it.settlement == Settlement::Done).then_some(branch.number)
-        };
-        let settles: Vec<_> = due.into_iter().map(settle_one).collect();
-        let done: Vec<_> = join_all(settles).await.into_iter().flatten().collect();
-        if !done.is_empty() {
-            // If this is lost, the coordinator sends the outcome, and the branch's evidence answers it.
-            let branches = done.iter().map(|number| (*number, Settlement::Done)).collect();
-            drop(group.request(Request::ReportSettled { xid, branches }).await);
-        }
-        done
-    }
-
-    /// The branches that a client has prepared here and that have an outcome, with their evidence.
-    fn due_branches(&self, ledger: &Ledger, xid: Xid) -> Vec<(BranchId, Bytes, Outcome)> {
+    /// The branches that clients have prepared here, and that are in doubt.
+    fn branches_in_doubt(self: &Arc<Self>, ledger: &Ledger, xid: Xid) -> StandIn {
         let branches = ledger.transaction(xid).into_iter().flat_map(|open| &open.branches);
-        let due = branches.filter(|(_, it)| it.resource == self.name && it.client_settles && it.is_in_doubt());
-        due.filter_map(|(number, record)| {
-            let branch = BranchId { xid, number: *number };
-            match ledger.instruction(branch) {
-                Instruction::Commit(outcome) | Instruction::Rollback(outcome) => {
-                    Some((branch, record.payload.clone(), outcome.value()))
-                }
-                Instruction::Wait | Instruction::RollbackUnlisted => None,
-            }
-        })
-        .collect()
+        let in_doubt = branches.filter(|(_, it)| it.resource == self.name && it.is_in_doubt());
+        let tasks = in_doubt.map(|(number, record)| Task {
+            database: Arc::clone(self),
+            number: *number,
+            payload: record.payload.clone(),
+            is_forgotten: false,
+        });
+        StandIn(tasks.collect())
     }
 }
 

@@ -5,10 +5,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 use tracing::error;
 use verdict_participant::{InquiryOptions, ResourceManager, Sweep};
-use verdict_protocol::{
-    ClusterId, ResourceName,
-    internal::{Event, Sighting},
-};
+use verdict_protocol::{ClusterId, Event, ResourceName, Sighting};
 
 use super::{Database, MAX_BRANCHES, SweepResults, checks::compare_incarnations, failovers::Sight, identity::Trust};
 use crate::{options::DatabaseOptions, participants::inquirer::LocalInquirer};

@@ -1,6 +1,6 @@
 //! All rules in which version 1 differs from version 4. Reasons are among them, because they are kept with outcomes.
 
-use crate::{Branch, ClusterVersion, Ledger, Outcome, Settlement, internal::Refusal};
+use crate::{Branch, ClusterVersion, Ledger, Outcome, Refusal, Settlement};
 
 impl Ledger {
     /// The transactions that count towards `limits.open`. In version 1 also those that only wait for an operator.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use verdict_protocol::{Outcome, Vote, internal::Reply};
+use verdict_protocol::{Outcome, Reply, Vote};
 
 use super::{
     participants::BranchState,

@@ -4,9 +4,8 @@
 use std::rc::Rc;
 
 use verdict_protocol::{
-    Change, Instance, Instruction, Ledger, OperatorNote, Outcome, Phase, Reason, ReasonCode, Resolution, Settlement,
-    State, StepOutput, Vote,
-    internal::{Command, Effect, Entry, Event, Refusal, Reply},
+    Change, Command, Effect, Entry, Event, Instance, Instruction, Ledger, OperatorNote, Outcome, Phase, Reason,
+    ReasonCode, Refusal, Reply, Resolution, Settlement, State, StepOutput, Vote,
 };
 
 use super::{

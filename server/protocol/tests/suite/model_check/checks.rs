@@ -1,6 +1,6 @@
 //! Invariants that are checked when a node sends a reply or an outcome, and when an entry decides.
 
-use verdict_protocol::{Outcome, ReasonCode, internal::Command};
+use verdict_protocol::{Command, Outcome, ReasonCode};
 
 use super::{
     participants::{Behavior, BranchState},

@@ -2,10 +2,7 @@
 
 use std::rc::Rc;
 
-use verdict_protocol::{
-    Anomaly, CallToken, Instruction, Outcome,
-    internal::{Effect, Event, Refusal, Reply},
-};
+use verdict_protocol::{Anomaly, CallToken, Effect, Event, Instruction, Outcome, Refusal, Reply};
 
 use super::{
     actions::describe_reply,

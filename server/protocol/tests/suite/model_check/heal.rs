@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use verdict_protocol::{CoordinatorStats, Outcome, Settlement, StepOutput, Vote, internal::Event};
+use verdict_protocol::{CoordinatorStats, Event, Outcome, Settlement, StepOutput, Vote};
 
 use super::{
     actions::Action,

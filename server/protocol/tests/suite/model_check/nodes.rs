@@ -1,9 +1,6 @@
 //! Timers, elections and crashes of nodes.
 
-use verdict_protocol::{
-    SettledItem, Settlement,
-    internal::{Command, Coordinator, Event},
-};
+use verdict_protocol::{Command, Coordinator, Event, SettledItem, Settlement};
 
 use super::{
     scenario::{BRANCHES, OldLeader},

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use verdict_protocol::{
-    Conclusion, Instance, OperatorNote, Reason, ReasonCode, Resolution, Settlement, StepOutput, Vote,
-    internal::{Command, Event, Request},
+    CallFailure, Command, Conclusion, Event, Instance, OperatorNote, Reason, ReasonCode, Request, Resolution,
+    Settlement, StepOutput, Vote,
 };
 
 use super::{
@@ -186,6 +186,7 @@ impl World {
                 let request = Request::Commit {
                     xid,
                     branches: Self::listed(call),
+                    origins: Vec::new(),
                     vote_timeout_ms: self.scenario.vote_timeout_ms,
                     delegate: call.delegate,
                     session,
@@ -236,11 +237,11 @@ impl World {
     }
 
     pub fn prepare_undelivered(&mut self, node: usize, branch: usize) -> Result<(), String> {
-        self.handle(node, Event::PrepareFailed { branch: self.branch_id(branch), error: String::new() })
+        self.handle(node, Event::PrepareFailed { branch: self.branch_id(branch), error: CallFailure::default() })
     }
 
     pub fn outcome_undelivered(&mut self, node: usize, branch: usize) -> Result<(), String> {
-        self.handle(node, Event::OutcomeNotDelivered { branch: self.branch_id(branch), error: String::new() })
+        self.handle(node, Event::OutcomeNotDelivered { branch: self.branch_id(branch), error: CallFailure::default() })
     }
 }
 
@@ -275,6 +276,7 @@ pub fn describe(command: &Command) -> String {
         }
         Command::Forget { .. } => "Forget".to_owned(),
         Command::ChangeSettings { summary, .. } => format!("ChangeSettings {summary}"),
+        Command::CheckOrigins { origins, .. } => format!("CheckOrigins {origins:?}"),
         Command::Audit { action, .. } => format!("Audit {action}"),
         Command::RecordClockOffset { offset_ms } => format!("RecordClockOffset {offset_ms}"),
         Command::OpenSession { instance, .. } => format!("OpenSession by {}", instance.0[0]),

@@ -10,9 +10,9 @@ use std::{
 };
 
 use verdict_protocol::{
-    BranchId, ClientVote, ClusterId, ClusterVersion, Instance, Key, Ledger, ListedBranch, LogTime, NewBranch, Outcome,
-    Phase, ProposalId, ResourceName, Secret, SessionName, SessionRef, Settings, State, Vote, Xid,
-    internal::{Command, Coordinator, Entry, Event, VersionedEntry, apply},
+    BranchId, ClientVote, ClusterId, ClusterVersion, Command, Coordinator, Entry, Event, Instance, Key, Ledger,
+    ListedBranch, LogTime, NewBranch, Outcome, Phase, ProposalId, ResourceName, Secret, SessionName, SessionRef,
+    Settings, State, VersionedEntry, Vote, Xid, apply,
 };
 
 use super::{
@@ -372,4 +372,4 @@ pub fn prepared_vote() -> ClientVote {
 }
 
 /// The result of a proposal, for the node that made it.
-pub type ApplyAnswer = Option<(ProposalId, Vec<verdict_protocol::internal::Answer>)>;
+pub type ApplyAnswer = Option<(ProposalId, Vec<verdict_protocol::Answer>)>;

@@ -19,10 +19,7 @@ use std::{
     io::Write as _,
 };
 
-use verdict_protocol::{
-    LogTime, ProposalId, StepKind, Timeouts,
-    internal::{Command, Coordinator},
-};
+use verdict_protocol::{Command, Coordinator, LogTime, ProposalId, StepKind, Timeouts};
 
 use crate::support::Log;
 

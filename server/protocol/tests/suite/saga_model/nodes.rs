@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use verdict_protocol::{
-    BranchId, CallToken, LogTime, NewBranch, Outcome, PlannedStep, ProposalId, Reason, ReasonCode, ReplyWhen,
-    Resolution, SagaPlan, Settings, SettledItem, Settlement, StepKind, StepOrder, StepResult,
-    internal::{Command, Coordinator, Effect, Entry, Event, Reply, Request, apply},
+    BranchId, CallFailure, CallToken, Command, Coordinator, Effect, Entry, Event, LogTime, NewBranch, Outcome,
+    PlannedStep, ProposalId, Reason, ReasonCode, Reply, ReplyWhen, Request, Resolution, SagaPlan, Settings,
+    SettledItem, Settlement, StepKind, StepOrder, StepResult, apply,
 };
 
 use crate::{
@@ -276,7 +276,7 @@ impl World {
     }
 
     pub(super) fn fail(&mut self, node: usize, step: u32) -> Result<(), String> {
-        let (branch, error) = (branch(xid(1), step), "no reply".to_owned());
+        let (branch, error) = (branch(xid(1), step), CallFailure::other("no reply"));
         self.handle(node, Event::PrepareFailed { branch, error: error.clone() })?;
         self.handle(node, Event::OutcomeNotDelivered { branch, error })
     }

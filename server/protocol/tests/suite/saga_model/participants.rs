@@ -1,8 +1,6 @@
 //! What the participants of the steps do, and what must be true once all faults have stopped.
 
-use verdict_protocol::{
-    Conclusion, CoordinatorStats, Outcome, Settlement, StepKind, StepOutput, Vote, internal::Event,
-};
+use verdict_protocol::{Conclusion, CoordinatorStats, Event, Outcome, Settlement, StepKind, StepOutput, Vote};
 
 use crate::support::{branch, xid};
 

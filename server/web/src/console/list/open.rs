@@ -70,12 +70,7 @@ impl Wanted {
 }
 
 pub(super) async fn find(cluster: &Verdict, wanted: &Wanted) -> Result<OpenPage, CallError> {
-    let sagas = if wanted.needs_status() { None } else { Some(find_sagas(cluster, wanted).await) };
-    // A leader of an earlier release has only the list of statuses.
-    let (sagas, warning) = match sagas.transpose() {
-        Ok(sagas) => (sagas, None),
-        Err(error) => (None, Some(format!("The keys and stages of open sagas are missing: {error}"))),
-    };
+    let sagas = if wanted.needs_status() { None } else { Some(find_sagas(cluster, wanted).await?) };
     let others = match &sagas {
         Some(_) if wanted.matches_only_sagas() => Found::default(),
         sagas => find_statuses(cluster, wanted, sagas.as_ref()).await?,
@@ -90,7 +85,7 @@ pub(super) async fn find(cluster: &Verdict, wanted: &Wanted) -> Result<OpenPage,
         rows.truncate(limit);
         next = rows.last().map(|(xid, _)| *xid);
     }
-    let warning = warning.or_else(|| (next.is_some() && rows.len() < limit).then(|| UNFINISHED.to_owned()));
+    let warning = (next.is_some() && rows.len() < limit).then(|| UNFINISHED.to_owned());
     Ok(OpenPage { rows: rows.into_iter().map(|(_, row)| row).collect(), next, warning })
 }
 

@@ -43,8 +43,6 @@ pub struct SessionBranch<D: Driver> {
     gid: Gid,
     /// Set when the branch prepares, if it has written anything.
     evidence: OnceLock<Evidence>,
-    /// Whether the cluster reads the position in the evidence.
-    names_position: bool,
     /// Whether the application has left the transaction open. Not set until the session has shown it.
     is_intact: OnceLock<bool>,
     /// Unless it is deferred.
@@ -83,12 +81,21 @@ impl<D: Driver> SessionBranch<D> {
         transaction: &mut Transaction,
         setup: &str,
     ) -> Result<Arc<Self>, ProblemOf<D>> {
+        if let Some(shared) = transaction.shared_session::<Self>(&database.resource) {
+            if !setup.is_empty()
+                && let Some(mut connection) = shared.connection().await
+            {
+                connection.run(setup).await.map_err(Problem::Database)?;
+            }
+            return Ok(shared);
+        }
         let mut guard = Guard::default();
         guard.notice(setup);
         let declare = if database.guards_commit { guard::DECLARE } else { "" };
         let is_at_start = setup.is_empty() && !D::Pooled::DEFERS_GUARD;
         let xid = database.locations.name_for(transaction);
-        let mut connection = Self::begin_block(database, xid, if is_at_start { declare } else { "" }).await?;
+        let begin = Self::begin_block(database, xid, if is_at_start { declare } else { "" });
+        let mut connection = transaction.wait_for_pool(begin).await.map_err(Problem::Enlist)??;
         if !setup.is_empty() {
             // Not with BEGIN, whose time limit is too short for a LOCK.
             connection.run(&format!("{setup}\n; {declare}")).await.map_err(Problem::Database)?;
@@ -103,7 +110,6 @@ impl<D: Driver> SessionBranch<D> {
             database: database.clone(),
             gid,
             evidence: OnceLock::new(),
-            names_position: transaction.sends_origins(),
             is_intact: OnceLock::new(),
             guard,
             state,
@@ -111,6 +117,7 @@ impl<D: Driver> SessionBranch<D> {
         transaction
             .drive_locally(branch.number, Arc::clone(&branch_session) as Arc<dyn LocalBranch>)
             .map_err(Problem::Enlist)?;
+        transaction.share_session(&database.resource, &branch_session);
         Ok(branch_session)
     }
 

@@ -120,7 +120,7 @@ impl<D: Driver> SessionBranch<D> {
         state: &mut BranchState<D>,
         server: &Server,
     ) -> Result<Option<Voted>, NotAnswered> {
-        let (leave_role, select) = (self.leave_role(), server.select_evidence(self.names_position));
+        let (leave_role, select) = (self.leave_role(), server.select_evidence());
         let close_guard = self.close_guard(&state.connection);
         let message = format!("{ANNOUNCEMENT}{leave_role}{select}; {close_guard}PREPARE TRANSACTION '{}'", self.gid);
         let (rows, prepared) = state.connection.rows_up_to_error(&message).await;
@@ -195,7 +195,7 @@ impl<D: Driver> SessionBranch<D> {
             None => connection.rows(NUMBER_OF_FOREIGN_WRITER).await?.first().and_then(|row| row.get(0)).map(str::parse),
         };
         let number = number.transpose().map_err(|_| Obstacle::Unreadable)?;
-        let stage = column(4).filter(|_| self.names_position).and_then(|stage| stage.parse().ok());
+        let stage = column(4).and_then(|stage| stage.parse().ok());
         let evidence =
             number.map(|xid8| Evidence { xid8, system: Some(server.system), timeline: server.timeline, stage });
         Ok(evidence.map(|evidence| Writer { evidence, keeps_turn: column(6) == Some("t") }))

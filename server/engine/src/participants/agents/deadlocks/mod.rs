@@ -24,10 +24,7 @@ use std::{
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use verdict_participant::xa::sessions::{NamedTimeout, Reading};
-use verdict_protocol::{
-    ClusterId, Ledger, Outcome, Reason, ResourceName, State, Xid,
-    internal::{Request, work_timeout_reason},
-};
+use verdict_protocol::{ClusterId, Ledger, Outcome, Reason, Request, ResourceName, State, Xid, work_timeout_reason};
 
 pub(crate) use self::{graph::waits, results::LockWaits};
 use self::{

@@ -18,11 +18,8 @@ use tokio::{sync::Notify, time::Instant};
 use tracing::{error, info, warn};
 use verdict_participant::xa::failovers::Failovers;
 use verdict_protocol::{
-    BranchId, ClusterId, ClusterVersion, Ledger, LogTime, State, Xid,
-    internal::{
-        Command, KnownIdentity, KnownServer, LostCommit, ServerChange, ServerRecord, Sighting, Survival, Tenure,
-        UnclearPeriod, known_identity, known_server, losses,
-    },
+    BranchId, ClusterId, Command, KnownIdentity, KnownServer, Ledger, LogTime, LostCommit, ServerChange, ServerRecord,
+    Sighting, State, Survival, Tenure, UnclearPeriod, Xid, known_identity, known_server, losses,
 };
 
 pub(crate) use self::precautions::{must_wait, recall};
@@ -74,8 +71,7 @@ pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>) {
     loop {
         database.sights.added.notified().await;
         let sight = database.sights.latest.lock().take();
-        let cluster =
-            inquirer.group.read(|ledger, _| ledger.cluster().filter(|_| ledger.version() >= ClusterVersion::V8));
+        let cluster = inquirer.group.read(|ledger, _| ledger.cluster());
         if let Some((sight, cluster)) = sight.zip(cluster).filter(|_| database.is_in_use(&inquirer.group)) {
             follower.follow(cluster, sight).await;
         }

@@ -1,9 +1,8 @@
 //! What is not done while a database may have lost commits, and after it has left a server.
 
-use verdict_client::wire::FORMER_SERVER;
 use verdict_protocol::{
-    BranchId, Instruction, Ledger, ListedBranch, Outcome, Reason, ReasonCode, ResourceName, State,
-    internal::{ServerMark, known_identity, known_server},
+    BranchId, Instruction, Ledger, ListedBranch, Origin, Outcome, ResourceName, ServerMark, State, known_identity,
+    known_server,
 };
 
 use crate::{History, commit_details::Commit, group::Group, participants::Agents};
@@ -50,20 +49,12 @@ pub(crate) async fn recall(
 }
 
 impl Agents {
-    /// Why a commit has to abort, if one of its branches was prepared on a server that its database has left.
-    pub(crate) fn refuse_former_server(&self, ledger: &Ledger, branches: &[ListedBranch]) -> Option<Reason> {
-        branches.iter().find_map(|ListedBranch { branch, .. }| {
-            let known = known_server(ledger, &branch.resource).filter(|known| !known.former_names.is_empty())?;
-            // An application may reach the next server before the leader does, so an unknown name is no reason.
-            let name = self.get(&branch.resource)?.database().failovers()?.server_of(&branch.payload)?;
-            known.former_names.contains(&name).then(|| {
-                let text = format!(
-                    "{}: branch {} was prepared on a server that has been replaced ({name}): connect again. If that server is \
-                     the right one, see `verdict doctor`",
-                    branch.resource, branch.number
-                );
-                Reason { source_code: FORMER_SERVER.to_owned(), retryable: true, ..Reason::new(ReasonCode::Refused, text) }
-            })
-        })
+    /// The servers on which the branches were prepared, as far as their payloads name them.
+    pub(crate) fn origins(&self, branches: &[ListedBranch]) -> Vec<Origin> {
+        let origin = |ListedBranch { branch, .. }: &ListedBranch| {
+            let server = self.get(&branch.resource)?.database().failovers()?.server_of(&branch.payload)?;
+            Some(Origin { number: branch.number, resource: branch.resource.clone(), server })
+        };
+        branches.iter().filter_map(origin).collect()
     }
 }

@@ -12,8 +12,8 @@ use verdict_participant::xa::{
     failovers::{CommittedBranch, Failovers, Succession, Timing},
 };
 use verdict_protocol::{
-    BranchId, ClusterId, LogTime, Outcome, ResourceName, Xid,
-    internal::{KnownServer, Losses, LostCommit, ServerChange, Survival, UnclearPeriod, losses},
+    BranchId, ClusterId, KnownServer, LogTime, Losses, LostCommit, Outcome, ResourceName, ServerChange, Survival,
+    UnclearPeriod, Xid, losses,
 };
 
 use crate::{History, commit_details::Commit, group::Group, millis};

@@ -106,12 +106,6 @@ final class Calls {
      */
     <Q, R> R call(
             MethodDescriptor<Q, R> method, Q request, UUID xid, Duration limit, Duration work, Predicate<R> isAnswer) {
-        return call(method, request, xid, limit, work, isAnswer, null);
-    }
-
-    /** Unless {@code ifUnimplemented} is null, it stands for the reply of a node that lacks the call. */
-    <Q, R> R call(MethodDescriptor<Q, R> method, Q request, UUID xid, Duration limit, Duration work,
-            Predicate<R> isAnswer, R ifUnimplemented) {
         long beganAt = nowMillis();
         // Until a node is reached, none is working on the answer.
         LongSupplier limitMs = () -> !work.isZero() && nothingHasBegun(method, request, xid)
@@ -163,8 +157,9 @@ final class Calls {
                         router.suspect(node);
                     }
                     cause = null;
-                } else if (ifUnimplemented != null && attempt.failure.status().getCode() == Status.Code.UNIMPLEMENTED) {
-                    return ifUnimplemented;
+                } else if (attempt.failure.isMissingService() && ownXids.wasSentBefore(opened)) {
+                    // A proxy may have passed an earlier attempt. A refusal would then hide work that runs.
+                    throw new UnknownOutcomeException(xid, attempt.failure.text(), null);
                 } else {
                     retry = router.recordFailure(node, attempt.failure);
                     ownXids.recordFailure(opened, attempt.failure, attempt.offer);

@@ -1,5 +1,6 @@
 package dev.verdict;
 
+import dev.verdict.internal.Texts;
 import io.grpc.Attributes;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
@@ -155,7 +156,7 @@ final class Channels {
 
     /** gRPC would drop a header with other characters, and the call would go without the token. */
     private static String checkToken(String text) {
-        String token = text.replace("\uFEFF", "").strip();
+        String token = Texts.withoutMarks(text).strip();
         if (!token.matches("[!-~]+")) {
             throw new IllegalArgumentException("the token is empty, or has spaces or characters outside ASCII");
         }

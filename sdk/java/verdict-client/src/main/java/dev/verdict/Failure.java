@@ -16,6 +16,8 @@ import java.util.stream.Stream;
 record Failure(Status status, ErrorDetail detail) {
     static final Metadata.Key<byte[]> DETAILS =
             Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
+    private static final String MISSING_SERVICE = "the node is older than 0.1.5, or a proxy does not pass the service: "
+            + "upgrade the node, or pass all paths that begin with /verdict.v1.";
 
     /** How to repeat a call. */
     enum Retry {
@@ -31,33 +33,17 @@ record Failure(Status status, ErrorDetail detail) {
 
     static Failure of(Status status, Metadata trailers) {
         byte[] encoded = trailers.get(DETAILS);
-        return new Failure(status, encoded == null ? ErrorDetail.getDefaultInstance() : decode(status, encoded));
+        return new Failure(status, encoded == null ? ErrorDetail.getDefaultInstance() : decode(encoded));
     }
 
-    private static ErrorDetail decode(Status status, byte[] encoded) {
+    private static ErrorDetail decode(byte[] encoded) {
         try {
             for (Any packed : com.google.rpc.Status.parseFrom(encoded).getDetailsList()) {
                 if (packed.is(ErrorDetail.class)) {
                     return packed.unpack(ErrorDetail.class);
                 }
             }
-            return decodeBare(status, encoded);
-        } catch (InvalidProtocolBufferException e) {
-            return decodeBare(status, encoded);
-        }
-    }
-
-    /** A node with bare_error_details sends the detail alone, and always with a text. */
-    private static ErrorDetail decodeBare(Status status, byte[] encoded) {
-        try {
-            ErrorDetail bare = ErrorDetail.parseFrom(encoded);
-            // A proxy's google.rpc.Status decodes too. It has the call's status, a text, and messages.
-            boolean isRpcStatus =
-                    bare.getCodeValue() == status.getCode().value() && bare.getCode() != ErrorDetail.Code.FORBIDDEN
-                    || bare.getUnknownFields().hasField(2)
-                    || bare.getLeaderAddress().chars().anyMatch(Character::isISOControl);
-            boolean hasText = status.getDescription() != null && !status.getDescription().isEmpty();
-            return hasText && bare.getCodeValue() != 0 && !isRpcStatus ? bare : ErrorDetail.getDefaultInstance();
+            return ErrorDetail.getDefaultInstance();
         } catch (InvalidProtocolBufferException e) {
             return ErrorDetail.getDefaultInstance();
         }
@@ -72,6 +58,7 @@ record Failure(Status status, ErrorDetail detail) {
             case CODE_UNSPECIFIED, UNRECOGNIZED -> switch (status.getCode()) {
                 // The message is larger than a node accepts.
                 case OUT_OF_RANGE -> Retry.NEVER;
+                case UNIMPLEMENTED -> Retry.NEVER;
                 case RESOURCE_EXHAUSTED -> Retry.LATER;
                 default -> Retry.ANYWHERE;
             };
@@ -81,7 +68,11 @@ record Failure(Status status, ErrorDetail detail) {
 
     /** Whether nothing shows that the node has seen the call. */
     boolean isUnanswered() {
-        return detail.getCodeValue() == 0 && retry() == Retry.ANYWHERE && status.getCode() != Status.Code.UNIMPLEMENTED;
+        return detail.getCodeValue() == 0 && retry() == Retry.ANYWHERE;
+    }
+
+    boolean isMissingService() {
+        return status.getCode() == Status.Code.UNIMPLEMENTED;
     }
 
     RefusedException refusal() {
@@ -90,6 +81,9 @@ record Failure(Status status, ErrorDetail detail) {
     }
 
     String text() {
+        if (isMissingService()) {
+            return MISSING_SERVICE;
+        }
         String text = status.getDescription() == null ? status.getCode().name() : status.getDescription();
         if (status.getCause() == null) {
             return text;

@@ -54,11 +54,17 @@ final class OwnXids {
         }
         if (failure.status().getCause() instanceof ConnectException) {
             known.count--;
-        } else if (failure.text().startsWith("FROZEN") && offer != null) {
+        } else if (failure.detail().getFrozen() && offer != null) {
             // The date has advanced at half speed since the lost cluster stopped.
             boolean isNew = (Calls.nowMillis() - known.madeAtMs) / 2 < offer.dateMs() - offer.frozenBeforeMs();
             known.isAborted |= (isNew || known.count == 1) && Xids.bornMillis(xid) < offer.frozenBeforeMs();
         }
+    }
+
+    /** Whether a node may have got the xid before the latest attempt. */
+    synchronized boolean wasSentBefore(UUID xid) {
+        Attempts known = attempts.get(xid);
+        return known != null && known.count > 1;
     }
 
     synchronized boolean isAborted(UUID xid) {

@@ -50,28 +50,13 @@ public final class ResourceCheck {
 
     /**
      * Compares the database of a connection with that of a resource. For libraries that prepare branches themselves.
-     * An older node leaves it unchecked.
      *
      * @throws RefusedException if the resource is unknown
      * @throws UnknownOutcomeException if no node has answered in time
      */
     public static CheckDatabaseResponse compareDatabase(Verdict client, CheckDatabaseRequest request, Duration limit) {
         return client.calls.call(DatabasesGrpc.getCheckDatabaseMethod(), request, null, limit,
-                Duration.ofMillis(ATTEMPT_MS), reply -> true,
-                CheckDatabaseResponse.newBuilder().setUnchecked("the node runs an older release").build());
-    }
-
-    /**
-     * Whether a reply has shown that the cluster reads the names of open branches. For libraries that prepare branches
-     * themselves. This does not call the cluster.
-     */
-    public static boolean readsBranchNames(Verdict client) {
-        return client.calls.router.readsBranchNames;
-    }
-
-    /** The same for the place in its database at which a branch was prepared, as a part of its evidence. */
-    public static boolean readsOrigins(Verdict client) {
-        return client.calls.router.readsOrigins;
+                Duration.ofMillis(ATTEMPT_MS), reply -> true);
     }
 
     /** Returns why there is no answer, or null. */

@@ -21,14 +21,10 @@ import java.util.function.Predicate;
 final class Router {
     private static final Metadata.Key<String> MEMBERS = Channels.header("verdict-members");
     private static final Metadata.Key<String> LEADER = Channels.header("verdict-leader-address");
-    private static final Metadata.Key<String> BRANCH_NAMES = Channels.header("verdict-branch-names");
-    private static final Metadata.Key<String> VOTE_ORIGINS = Channels.header("verdict-vote-origins");
     /** A node that has answered so recently is not suspected: it is the one call that takes long. */
     private static final long RECENT_MS = 400;
 
     final XidClock xidClock = new XidClock();
-    volatile boolean readsBranchNames;
-    volatile boolean readsOrigins;
     private final List<String> configured;
     /** Replies may name nodes to which the token must not go. The configured ones forward calls to them. */
     private final Predicate<String> mayCall;
@@ -112,12 +108,6 @@ final class Router {
 
     /** Records the date for xids, and the members. The configured nodes stay, so an outdated list does no harm. */
     synchronized void learn(Metadata metadata) {
-        if ("1".equals(metadata.get(BRANCH_NAMES))) {
-            readsBranchNames = true;
-        }
-        if ("1".equals(metadata.get(VOTE_ORIGINS))) {
-            readsOrigins = true;
-        }
         xidClock.learn(metadata);
         String list = metadata.get(MEMBERS);
         if (list != null && !list.isEmpty()) {

@@ -154,12 +154,12 @@ public final class Saga {
             if (key.isEmpty()) {
                 calls.router.xidClock.askOnce(calls);
             }
-            makeXid(timeLimitMs);
+            makeXid();
         }
-        Result result = submitToAnyVersion(when, work);
+        Result result = submit(when, work);
         if (calls.ownXids.isAborted(xid) && !key.isEmpty()) {
-            makeXid(timeLimitMs);
-            result = submitToAnyVersion(when, work);
+            makeXid();
+            result = submit(when, work);
         }
         if (calls.ownXids.isAborted(xid) && when == ReplyWhen.SUBMITTED) {
             throw new AbortedException(result);
@@ -167,21 +167,8 @@ public final class Saga {
         return result;
     }
 
-    private void makeXid(long limitMs) {
-        xid = calls.ownXids.add(Xids.nextForSaga(calls.router.xidClock.nowMs(), limitMs));
-    }
-
-    private Result submitToAnyVersion(ReplyWhen when, Duration work) {
-        try {
-            return submit(when, work);
-        } catch (RefusedException e) {
-            // Before cluster version 5 a postdated xid counts as a wrong clock, so nothing has run under it.
-            if (e.code() != ErrorDetail.Code.SKEWED || !Xids.isPostdated(xid)) {
-                throw e;
-            }
-            makeXid(0);
-            return submit(when, work);
-        }
+    private void makeXid() {
+        xid = calls.ownXids.add(Xids.nextForSaga(calls.router.xidClock.nowMs(), timeLimitMs));
     }
 
     private Result submit(ReplyWhen when, Duration work) {
@@ -190,13 +177,7 @@ public final class Saga {
         if (!references.isEmpty()) {
             WebSagaRequest web = WebSagaRequest.newBuilder()
                     .setSaga(request(when)).setKeepAborted(keepsAborted).addAllReferences(references.values()).build();
-            TransactionStatus none = TransactionStatus.getDefaultInstance();
-            TransactionStatus got = calls.call(WebStepsGrpc.getRunSagaMethod(), web, xid, limit, work, isAnswer, none);
-            if (got.equals(none)) {
-                throw new RefusedException(
-                        ErrorDetail.Code.INVALID, "references need cluster version 6: upgrade the nodes", null);
-            }
-            return new Result(got);
+            return new Result(calls.call(WebStepsGrpc.getRunSagaMethod(), web, xid, limit, work, isAnswer));
         }
         if (keepsAborted) {
             SagaRequest kept = SagaRequest.newBuilder().setSaga(request(when)).setKeepAborted(true).build();

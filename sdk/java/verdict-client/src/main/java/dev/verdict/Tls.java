@@ -1,10 +1,12 @@
 package dev.verdict;
 
+import dev.verdict.internal.Texts;
 import io.grpc.ChannelCredentials;
 import io.grpc.TlsChannelCredentials;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
+import java.nio.charset.CharacterCodingException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -56,8 +58,11 @@ public record Tls(Path ca, Path cert, Path key, String serverName) {
     }
 
     private static InputStream readPem(Path file) throws IOException {
-        // A file that was joined from several can have more than one byte-order mark.
-        String text = new String(Files.readAllBytes(file), StandardCharsets.UTF_8).replace("\uFEFF", "");
-        return new ByteArrayInputStream(text.getBytes(StandardCharsets.UTF_8));
+        try {
+            String text = Texts.withoutMarks(Files.readString(file));
+            return new ByteArrayInputStream(text.getBytes(StandardCharsets.UTF_8));
+        } catch (CharacterCodingException e) {
+            throw new IOException(file + " is not UTF-8", e);
+        }
     }
 }

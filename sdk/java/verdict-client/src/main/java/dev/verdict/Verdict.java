@@ -238,11 +238,10 @@ public final class Verdict implements AutoCloseable {
 
     /**
      * Records that the commit or rollback of a branch at an xa resource has failed with an error that may mean the
-     * opposite. An older node records nothing.
+     * opposite.
      */
     public ReportDoubtResponse reportDoubt(ReportDoubtRequest request, Duration limit) {
-        return calls.call(XaBranchesGrpc.getReportDoubtMethod(), request, null, limit, Duration.ZERO, reply -> true,
-                ReportDoubtResponse.getDefaultInstance());
+        return calls.call(XaBranchesGrpc.getReportDoubtMethod(), request, null, limit, Duration.ZERO, reply -> true);
     }
 
     /** Lists the resources as the leader sees them. */

@@ -9,6 +9,7 @@ import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.ErrorDetail;
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -89,6 +90,18 @@ class SecurityTest {
                 }
             });
         }
+    }
+
+    @Test
+    void aJoinedFileMayHaveByteOrderMarksButNoInvalidBytes() throws IOException {
+        String joined = "\uFEFF" + Files.readString(file("admin.pem")) + "\uFEFF" + Files.readString(file("ca.pem"));
+        Path ca = Files.writeString(file("joined.pem"), joined);
+        Tls tls = new Tls(ca, file("admin.pem"), file("admin.key"), TestCluster.SERVER_NAME);
+        try (Verdict verdict = Support.client(cluster).tls(tls).build()) {
+            assertEquals(16, verdict.clusterId().length);
+        }
+        Files.writeString(ca, joined, StandardCharsets.UTF_16);
+        assertEquals(ca + " is not UTF-8", assertThrows(IOException.class, tls::readCredentials).getMessage());
     }
 
     @Test

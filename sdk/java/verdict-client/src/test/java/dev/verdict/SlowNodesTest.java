@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.google.protobuf.Any;
 import dev.verdict.v1.BranchesGrpc;
 import dev.verdict.v1.Down;
 import dev.verdict.v1.ErrorDetail;
@@ -62,8 +63,10 @@ class SlowNodesTest {
 
     private static void refuse(ServerCall<?, ?> call, String leader) {
         Metadata trailers = new Metadata();
-        trailers.put(Failure.DETAILS, ErrorDetail.newBuilder()
-                .setCode(ErrorDetail.Code.NOT_LEADER).setLeaderAddress(leader).build().toByteArray());
+        ErrorDetail detail =
+                ErrorDetail.newBuilder().setCode(ErrorDetail.Code.NOT_LEADER).setLeaderAddress(leader).build();
+        trailers.put(Failure.DETAILS,
+                com.google.rpc.Status.newBuilder().addDetails(Any.pack(detail)).build().toByteArray());
         call.close(Status.UNAVAILABLE.withDescription("this is no leader"), trailers);
     }
 

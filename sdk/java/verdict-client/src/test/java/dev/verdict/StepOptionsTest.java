@@ -9,14 +9,13 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import com.sun.net.httpserver.HttpServer;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.testing.TestCluster;
+import dev.verdict.v1.ErrorKind;
 import dev.verdict.v1.OnePhaseRequest;
 import dev.verdict.v1.PrepareRequest;
 import dev.verdict.v1.SettleRequest;
 import dev.verdict.v1.Stamp;
 import dev.verdict.v1.StepContext;
 import dev.verdict.v1.Vote;
-import io.grpc.Server;
-import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.time.Duration;
@@ -213,8 +212,8 @@ class StepOptionsTest implements ExternalHandler {
             SagaHandle handle = saga.start();
             Support.awaitEquals(true, () -> sent.size() > 2);
             error = new DoNotRetry("closed");
-            Support.awaitEquals(true,
-                    () -> handle.details().get(0).getRun().getLastError().startsWith("parked: closed"));
+            Support.awaitEquals(ErrorKind.ERROR_KIND_PARKED, () -> handle.details().get(0).getRun().getErrorKind());
+            assertTrue(handle.details().get(0).getRun().getLastError().contains("closed"));
         }
     }
 
@@ -241,19 +240,6 @@ class StepOptionsTest implements ExternalHandler {
             assertEquals(List.of("{}", literal, "{\"charge\":1}", "{\"charge\":3}"), sent);
         } finally {
             service.stop(0);
-        }
-    }
-
-    @Test
-    void anOlderNodeRefusesReferences() throws Exception {
-        Server node = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0)).build().start();
-        List<String> nodes = List.of("127.0.0.1:" + node.getPort());
-        try (Verdict verdict = Verdict.builder().ignoreEnvironment().nodes(nodes).build()) {
-            Saga saga = verdict.saga();
-            saga.step("pay", "{}").references(Map.of());
-            assertTrue(assertThrows(RefusedException.class, saga::start).getMessage().contains("cluster version 6"));
-        } finally {
-            node.shutdownNow();
         }
     }
 }

@@ -7,15 +7,22 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.CommitRequest;
+import dev.verdict.v1.TransactionsGrpc;
 import dev.verdict.v1.Vote;
 import io.grpc.HandlerRegistry;
+import io.grpc.Metadata;
 import io.grpc.Server;
+import io.grpc.ServerCall;
 import io.grpc.ServerMethodDefinition;
+import io.grpc.ServerServiceDefinition;
+import io.grpc.Status;
 import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import java.net.InetSocketAddress;
 import java.time.Duration;
 import java.util.List;
+import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.function.Executable;
@@ -71,7 +78,8 @@ class UnreachedTest {
                     @Override
                     public ServerMethodDefinition<?, ?> lookupMethod(String name, String authority) {
                         arrived.complete(name);
-                        return null;
+                        return ServerMethodDefinition.create(TransactionsGrpc.getRunSagaMethod(),
+                                (call, headers) -> new ServerCall.Listener<>() { });
                     }
                 }).build().start();
         arrived.thenRun(server::shutdownNow);
@@ -80,6 +88,34 @@ class UnreachedTest {
             // A cold JVM may need more than one deadline to connect.
             Support.awaitEquals(true, () -> arrived.isDone() || failure(saga::start).join().isEmpty());
             assertFalse(failure(saga::start).join().contains("begun"));
+        } finally {
+            server.shutdownNow();
+        }
+    }
+
+    @Test
+    void aMissingServiceEndsTheCallAtOnce() throws Exception {
+        Queue<Status> statuses = new ConcurrentLinkedQueue<>();
+        ServerServiceDefinition service = ServerServiceDefinition.builder(TransactionsGrpc.SERVICE_NAME)
+                .addMethod(TransactionsGrpc.getRunSagaMethod(), (call, headers) -> {
+                    call.close(statuses.remove(), new Metadata());
+                    return new ServerCall.Listener<>() { };
+                }).build();
+        Server server = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0))
+                .addService(service).build().start();
+        String node = "127.0.0.1:" + server.getPort();
+        try (Verdict verdict = Verdict.builder().ignoreEnvironment().nodes(node).deadline(Support.LIMIT).build()) {
+            // This also connects, which a cold JVM may not do within one attempt.
+            String text = assertThrows(RefusedException.class, verdict::clusterId).getMessage();
+            assertTrue(text.contains("older than 0.1.5, or a proxy"), text);
+
+            statuses.add(Status.UNIMPLEMENTED);
+            assertThrows(RefusedException.class, plan(verdict.saga("a"))::start);
+
+            // After an attempt without a reply, the saga may be running.
+            statuses.addAll(List.of(Status.UNAVAILABLE, Status.UNIMPLEMENTED, Status.INTERNAL));
+            text = failure(plan(verdict.saga("a"))::start).join();
+            assertTrue(text.contains("older than 0.1.5, or a proxy") && statuses.size() == 1, text);
         } finally {
             server.shutdownNow();
         }

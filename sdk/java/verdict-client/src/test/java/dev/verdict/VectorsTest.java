@@ -57,7 +57,7 @@ class VectorsTest {
         for (JsonObject vector : vectors("details")) {
             Metadata trailers = new Metadata();
             trailers.put(Failure.DETAILS, HexFormat.of().parseHex(text(vector, "trailer", "")));
-            ErrorDetail found = Failure.of(status(vector).withDescription(text(vector, "text", "")), trailers).detail();
+            ErrorDetail found = Failure.of(status(vector), trailers).detail();
             assertEquals(vector.has("detail") ? vector.get("detail").toString() : "[0,\"\",0]",
                     "[" + found.getCodeValue() + ",\"" + found.getLeaderAddress() + "\"," + found.getRetryAfterMs()
                     + "]", vector::toString);

@@ -3,31 +3,19 @@ package dev.verdict.peers;
 import com.arjuna.ats.jta.common.jtaPropertyManager;
 import com.atomikos.jdbc.AtomikosDataSourceBean;
 import dev.verdict.Verdict;
+import dev.verdict.jta.IncomingCall;
+import dev.verdict.jta.OutgoingCall;
 import dev.verdict.jta.VerdictDataSource;
 import dev.verdict.jta.VerdictTransactionManager;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
 import io.agroal.narayana.NarayanaTransactionIntegration;
 import jakarta.transaction.TransactionManager;
-import java.io.PrintStream;
-import java.net.URI;
 import java.nio.file.Path;
-import java.sql.Connection;
-import java.sql.PreparedStatement;
 import java.sql.SQLException;
-import java.time.Duration;
-import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.List;
-import java.util.Locale;
-import java.util.Map;
 import java.util.concurrent.Callable;
-import java.util.concurrent.Executors;
-import java.util.concurrent.Future;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.logging.Level;
-import java.util.logging.Logger;
-import java.util.stream.IntStream;
 import javax.sql.DataSource;
 import javax.sql.XADataSource;
 import org.mariadb.jdbc.MariaDbDataSource;
@@ -37,24 +25,20 @@ import org.postgresql.xa.PGXADataSource;
  * Closed load of transfers on one manager, for {@code benches/peers/run.py}. Prints one line of JSON. The peers
  * keep their logs in the working directory.
  */
-public final class Rate {
+public final class Rate implements ClosedLoad.Bank {
     private static final int SHARED_ACCOUNTS = 10;
 
-    /** {@code moved} is what the bank has paid to the shop. */
-    private record Run(long began, long ended, int moved) {
-    }
-
-    private final Map<String, String> options;
+    private final Options options;
     private final int threads;
     private final boolean sharesRows;
     private final TransactionManager manager;
     private final DataSource bank;
     private final DataSource shop;
 
-    private Rate(Map<String, String> options) throws Exception {
+    private Rate(Options options) throws Exception {
         this.options = options;
-        threads = Integer.parseInt(options.get("--clients"));
-        sharesRows = options.getOrDefault("--work", "").endsWith("-shared");
+        threads = options.threads();
+        sharesRows = options.get("--work").endsWith("-shared");
         Path folder = Path.of("").toAbsolutePath();
         manager = switch (options.get("--system")) {
             case "Narayana" -> Peers.startNarayana(folder);
@@ -63,80 +47,61 @@ public final class Rate {
                     .nodes(List.of(options.get("--nodes").split(","))).build())
                     .nameBranches(!options.get("--system").equals("Verdict without names")).build();
         };
-        PGXADataSource postgres = new PGXADataSource();
-        String bankUrl = jdbcUrl("postgresql", options.get("--postgres"));
-        postgres.setUrl(bankUrl);
-        bank = pool("bank", postgres, bankUrl);
-        String shopUrl = options.get("--mariadb").isEmpty() ? null : jdbcUrl("mariadb", options.get("--mariadb"));
+        bank = options.get("--postgres").isEmpty() ? null : openBank();
+        String shopUrl = options.get("--mariadb").isEmpty() ? null : jdbcUrl("mariadb", "--mariadb");
         shop = shopUrl == null ? bank : pool("shop", new MariaDbDataSource(shopUrl), shopUrl);
     }
 
-    public static void main(String[] arguments) {
-        Logger.getLogger("").setLevel(Level.WARNING);
-        // Atomikos greets on the standard output.
-        PrintStream result = System.out;
-        System.setOut(System.err);
-        Map<String, String> options = new HashMap<>();
-        for (int at = 0; at < arguments.length; at += 2) {
-            options.put(arguments[at], arguments[at + 1]);
-        }
-        int status = 0;
-        try {
-            result.println(new Rate(options).measure());
-        } catch (Exception error) {
-            error.printStackTrace();
-            status = 1;
-        }
-        // The peers leave threads that would keep the JVM alive.
-        System.exit(status);
+    private DataSource openBank() throws SQLException {
+        PGXADataSource postgres = new PGXADataSource();
+        String url = jdbcUrl("postgresql", "--postgres");
+        postgres.setUrl(url);
+        return pool("bank", postgres, url);
     }
 
-    private String jdbcUrl(String kind, String url) {
-        URI uri = URI.create(url);
+    public static void main(String[] arguments) {
+        Options options = new Options(arguments);
+        ClosedLoad.run(options, () -> new Rate(options));
+    }
+
+    private String jdbcUrl(String kind, String option) {
         String lockTimeout = kind.equals("postgresql") ? "&options=-c%20lock_timeout=5s"
                 : "&sessionVariables=innodb_lock_wait_timeout=5";
         boolean needsTimeout = sharesRows && !(manager instanceof VerdictTransactionManager);
-        return "jdbc:" + kind + "://" + uri.getHost() + ":" + uri.getPort() + uri.getPath()
-                + "?user=" + uri.getUserInfo() + (needsTimeout ? lockTimeout : "");
+        return options.jdbcUrl(kind, option) + (needsTimeout ? lockTimeout : "");
     }
 
-    private long nanos(String option) {
-        return Duration.parse("PT" + options.get(option)).toNanos();
-    }
-
-    private String measure() throws Exception {
-        long start = System.nanoTime() + nanos("--warm-up");
-        long end = start + nanos("--duration");
-        List<Callable<List<Run>>> tellers = IntStream.range(0, threads)
-                .<Callable<List<Run>>>mapToObj(account -> () -> transferUntil(end, account)).toList();
-        List<Run> runs = new ArrayList<>();
-        for (Future<List<Run>> teller : Executors.newFixedThreadPool(threads).invokeAll(tellers)) {
-            runs.addAll(teller.get());
+    @Override
+    public int transfer(int thread, long end) throws Exception {
+        if (sharesRows) {
+            return transferShared(end);
         }
-        long[] times = runs.stream().filter(run -> start < run.ended && run.ended <= end)
-                .mapToLong(run -> run.ended - run.began).sorted().toArray();
-        return String.format(Locale.ROOT,
-                "{\"rate\": %f, \"failed\": 0, \"total\": %d, \"moved\": %d, \"latency_ms\": {\"p99\": %f}}",
-                1e9 * times.length / (end - start), runs.size(), runs.stream().mapToInt(Run::moved).sum(),
-                times.length == 0 ? 0 : times[(int) (times.length * 0.99)] / 1e6);
-    }
-
-    private List<Run> transferUntil(long end, int account) throws Exception {
-        List<Run> runs = new ArrayList<>();
-        int payer = options.getOrDefault("--work", "").endsWith("-hot") ? 0 : account;
-        for (long began = System.nanoTime(); began < end; began = System.nanoTime()) {
-            int moved = sharesRows ? transferShared(end) : transfer(bank, payer, shop, threads + account);
-            runs.add(new Run(began, System.nanoTime(), moved));
+        if (options.get("--service").isEmpty()) {
+            return transfer(bank, options.payer(thread), shop, threads + thread);
         }
-        return runs;
+        manager.begin();
+        ClosedLoad.add(bank, thread, -1);
+        OutgoingCall call = OutgoingCall.begin((VerdictTransactionManager) manager, "shop").orElseThrow();
+        call.end(Shop.credit(options, threads + thread, call.headers()).getHeaderField(IncomingCall.VOTES));
+        manager.commit();
+        return 1;
     }
 
     private int transfer(DataSource from, int payer, DataSource to, int payee) throws Exception {
         manager.begin();
-        add(from, payer, -1);
-        add(to, payee, 1);
+        ClosedLoad.add(from, payer, -1);
+        ClosedLoad.add(to, payee, 1);
         manager.commit();
         return from == bank ? 1 : -1;
+    }
+
+    @Override
+    public void credit(Shop.Request request) throws SQLException {
+        IncomingCall call = IncomingCall.join((VerdictTransactionManager) manager, request.headers()::get);
+        if (call.refusal().isEmpty()) {
+            ClosedLoad.add(shop, request.account(), 1);
+        }
+        request.replyHeaders().set(IncomingCall.VOTES, call.prepare());
     }
 
     /** Repeats one transfer until it commits, or the measurement ends. All managers make the same pauses. */
@@ -160,15 +125,6 @@ public final class Rate {
                 }
                 Thread.sleep(random.nextLong(Math.min(1000, 10 << Math.min(attempt, 7)) + 1));
             }
-        }
-    }
-
-    private static void add(DataSource database, int account, long amount) throws SQLException {
-        try (Connection connection = database.getConnection(); PreparedStatement update =
-                connection.prepareStatement("UPDATE account SET balance = balance + ? WHERE id = ?")) {
-            update.setLong(1, amount);
-            update.setInt(2, account);
-            update.executeUpdate();
         }
     }
 

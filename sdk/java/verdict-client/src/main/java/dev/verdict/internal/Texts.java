@@ -1,10 +1,15 @@
 package dev.verdict.internal;
 
-/** Diagnostics, as they are sent and stored. */
+/** Texts, as they are read, sent and stored. */
 public final class Texts {
     private static final int MAX_CHARACTERS = 500;
 
     private Texts() {
+    }
+
+    /** Editors on Windows add a byte-order mark, and a file that was joined from several has marks in the middle. */
+    public static String withoutMarks(String text) {
+        return text.replace("\uFEFF", "");
     }
 
     /** A short text that protobuf and every database accept. */

@@ -68,6 +68,14 @@ final class AbortWatch {
         transaction.manager.statuses.find(transaction.xid, suspicion).ifPresent(this::noticeStatus);
     }
 
+    /** Empty if the cluster has logged none, or does not reply in time. */
+    Optional<Reason> lookUpAbort() {
+        if (logged == null && transaction.isRunning()) {
+            lookUp(Suspicion.NONE);
+        }
+        return Optional.ofNullable(logged);
+    }
+
     /** Returns the abort if that has caused the driver's error, and otherwise the error. */
     SQLException explainStatement(SQLException error) {
         if (SqlErrors.isConflict(error)) {

@@ -39,7 +39,7 @@ final class BranchNames {
     }
 
     synchronized void activate() {
-        if (!isActive && manager.namesBranches && manager.cluster.readsBranchNames()) {
+        if (!isActive && manager.namesBranches) {
             activatedAt = System.nanoTime();
             isActive = true;
         }

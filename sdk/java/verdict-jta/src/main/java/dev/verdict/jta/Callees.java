@@ -30,8 +30,11 @@ final class Callees {
     /** The services that a warning has named. */
     private static final Set<String> WARNED = ConcurrentHashMap.newKeySet();
 
-    /** {@code target} names the service in errors. */
-    record Call(CallContext context, String target) {
+    /** {@code target} names the service in errors. The attempts of one call have an equal {@code request}. */
+    record Call(CallContext context, String target, Object request) {
+    }
+
+    private record Unsent(Object request, String why) {
     }
 
     private final UUID xid;
@@ -43,8 +46,8 @@ final class Callees {
     private final List<String> damage = new ArrayList<>();
     /** A resource for each service that has written. */
     private final Map<String, String> written = new HashMap<>();
-    /** Why a call could not connect, for each service that has not replied since. */
-    private final Map<String, String> unsent = new HashMap<>();
+    /** The calls that could not connect, and have not been repeated since. */
+    private final List<Unsent> unsent = new ArrayList<>();
     private boolean isEmpty = true;
 
     Callees(UUID xid, Cluster cluster, Executor workers) {
@@ -63,7 +66,7 @@ final class Callees {
 
     void end(Call call, Votes votes) {
         if (running.remove(call)) {
-            unsent.remove(call.target);
+            unsent.removeIf(each -> each.request.equals(call.request));
             for (Branch branch : votes.prepared()) {
                 written.put(call.target, branch.getResource());
                 if (prepared.stream().anyMatch(each -> each.getResource().equals(branch.getResource()))) {
@@ -80,12 +83,12 @@ final class Callees {
 
     void endUnsent(Call call, String why) {
         if (running.remove(call)) {
-            unsent.put(call.target, why);
+            unsent.add(new Unsent(call.request, why));
         }
     }
 
     Optional<String> findUnsent() {
-        return unsent.values().stream().findFirst();
+        return unsent.stream().map(Unsent::why).findFirst();
     }
 
     private void warn(Call call, String resource) {
@@ -141,20 +144,20 @@ final class Callees {
 
     /** Records the abort. The result completes when the services have rolled back, or at the limit. */
     CompletableFuture<Void> abort(String reason) {
-        return runWithinLimit(() -> {
-            cluster.abort(xid, prepared, reason);
-            pollSettlements(new HashMap<>());
-        });
+        return runWithinLimit(() -> cluster.abort(xid, prepared, reason).ifPresent(decided -> {
+            Map<BranchXid, Settlement> found = new HashMap<>();
+            if (!readSettlements(decided, found)) {
+                pollSettlements(found);
+            }
+        }));
     }
 
-    /** A branch that has not ended at the limit is unspecified. */
-    Map<BranchXid, Settlement> awaitSettlements() {
-        if (prepared.isEmpty()) {
-            return Map.of();
-        }
+    /** Takes the reply to Commit. A branch that has not ended at the limit is unspecified. */
+    Map<BranchXid, Settlement> awaitSettlements(TransactionStatus decided) {
         Map<BranchXid, Settlement> found = new ConcurrentHashMap<>();
-        prepared.forEach(each -> found.put(nameOf(each), Settlement.SETTLEMENT_UNSPECIFIED));
-        runWithinLimit(() -> pollSettlements(found)).join();
+        if (!readSettlements(decided, found)) {
+            runWithinLimit(() -> pollSettlements(found)).join();
+        }
         if (found.containsValue(Settlement.SETTLEMENT_UNSPECIFIED)) {
             LOG.log(Level.WARNING, "stopped waiting for called services, which the cluster settles: " + found);
         }
@@ -168,12 +171,16 @@ final class Callees {
     private void pollSettlements(Map<BranchXid, Settlement> found) {
         long by = System.nanoTime() + SETTLE_LIMIT.toNanos();
         Backoff backoff = new Backoff();
-        for (boolean waits = !prepared.isEmpty(); waits && System.nanoTime() - by < 0;) {
+        do {
             backoff.pause();
-            TransactionStatus status = cluster.get(xid);
-            prepared.forEach(each -> found.put(nameOf(each), Cluster.findSettlement(status, each.getNumber())));
-            waits = found.containsValue(Settlement.SETTLEMENT_UNSPECIFIED);
-        }
+        } while (!readSettlements(cluster.get(xid), found) && System.nanoTime() - by < 0);
+    }
+
+    /** Returns whether all branches have ended. The reply to Commit shows a settlement earlier than Get does. */
+    private boolean readSettlements(TransactionStatus status, Map<BranchXid, Settlement> found) {
+        prepared.forEach(each -> found.merge(nameOf(each), Cluster.findSettlement(status, each.getNumber()),
+                (earlier, later) -> earlier == Settlement.SETTLEMENT_UNSPECIFIED ? later : earlier));
+        return !found.containsValue(Settlement.SETTLEMENT_UNSPECIFIED);
     }
 
     /** In another thread, because one call to the cluster can take longer than the limit. */

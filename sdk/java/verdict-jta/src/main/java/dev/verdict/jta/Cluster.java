@@ -46,7 +46,6 @@ import java.util.function.Supplier;
 sealed class Cluster implements AutoCloseable permits NoCluster {
     private static final Logger LOG = System.getLogger(Cluster.class.getName());
     private static final Duration SHORT_ATTEMPT = Duration.ofSeconds(3);
-    private static final String REFUSED_COMMIT = "its commit was refused: ";
     private static final Duration START_LIMIT = Duration.ofSeconds(10);
 
     /** As 32 hexadecimal digits. */
@@ -145,14 +144,6 @@ sealed class Cluster implements AutoCloseable permits NoCluster {
         return start.limit();
     }
 
-    boolean readsBranchNames() {
-        return ResourceCheck.readsBranchNames(client);
-    }
-
-    boolean readsOrigins() {
-        return ResourceCheck.readsOrigins(client);
-    }
-
     boolean hadOutage() {
         return hadOutage;
     }
@@ -236,22 +227,23 @@ sealed class Cluster implements AutoCloseable permits NoCluster {
 
     /**
      * Aborts a transaction in which called services may have prepared branches. These are listed with a refusal, so
-     * that the services get their turn to settle them. After Rollback, an agent would kill their sessions in MariaDB.
+     * that the leader or the services settle them. After Rollback, an agent would kill their sessions in MariaDB.
+     * Returns the outcome, if there are such branches.
      */
-    void abort(UUID xid, List<Branch> prepared, String reason) {
+    Optional<TransactionStatus> abort(UUID xid, List<Branch> prepared, String reason) {
         if (prepared.isEmpty()) {
             try {
                 rollBack(xid, reason);
             } catch (VerdictException error) {
                 endRegistered(xid, false);
             }
-            return;
+            return Optional.empty();
         }
         Reason why = Reason.newBuilder().setCode("ROLLBACK")
                 .setText(XaErrors.shorten("its caller rolled back: " + reason)).build();
         List<Branch> votes = new ArrayList<>(prepared);
         votes.set(0, votes.get(0).toBuilder().setVote(Vote.REFUSED).setMayBePrepared(true).setReason(why).build());
-        decide(xid, votes, () -> { });
+        return Optional.of(decide(xid, votes, () -> { }));
     }
 
     BranchInstruction.Instruction inquire(UUID xid, int number) {
@@ -291,14 +283,14 @@ sealed class Cluster implements AutoCloseable permits NoCluster {
             return client.commit(request, limit);
         } catch (RefusedException refusal) {
             // The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
-            String text = REFUSED_COMMIT + refusal.getMessage();
+            String text = "its commit was refused: " + refusal.getMessage();
             TransactionStatus status = client.rollback(xid, text);
             Reason reason = status.getReason();
-            if (!reason.getCode().equals("ROLLBACK") || reason.getText().contains(REFUSED_COMMIT)) {
+            if (!reason.getCode().equals("ROLLBACK")) {
                 return status;
             }
             // A cluster with tenants hides the text of a transaction that had no branch, even from its author.
-            return status.toBuilder().setReason(reason.toBuilder().setText(reason.getText() + "; " + text)).build();
+            return status.toBuilder().setReason(reason.toBuilder().setText(text)).build();
         }
     }
 

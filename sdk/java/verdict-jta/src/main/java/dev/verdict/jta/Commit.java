@@ -10,6 +10,7 @@ import dev.verdict.v1.Reason;
 import dev.verdict.v1.SettledBranch;
 import dev.verdict.v1.Settlement;
 import dev.verdict.v1.TransactionStatus;
+import dev.verdict.v1.Vote;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.HeuristicRollbackException;
 import jakarta.transaction.RollbackException;
@@ -43,8 +44,8 @@ import javax.transaction.xa.XAResource;
  * <p>The cluster can abort a transaction with named branches at any moment, so even an only writer of such a
  * transaction commits through the log.
  *
- * <p>A transaction across services takes neither shortcut. A called service runs {@link #prepareForCaller} and
- * {@link #follow}, and its caller's Commit comes between them.
+ * <p>A transaction across services takes neither shortcut. A called service runs {@link #prepareForCaller}. If it needs
+ * the outcome, it runs {@link #follow} after its caller's Commit.
  */
 final class Commit {
     /** The final {@link Status}, and the exception for the caller, or null. */
@@ -87,6 +88,9 @@ final class Commit {
     private final List<XaBranch> writers = new ArrayList<>();
     private final List<XaBranch> readers = new ArrayList<>();
     private final List<XaBranch> lookUps = new ArrayList<>();
+    private final List<XaBranch> forgotten = new ArrayList<>();
+    private final Map<BranchXid, Settlement> forgottenEnds = new LinkedHashMap<>();
+    private boolean mayForget;
     private boolean hasOnlyRead;
     private boolean hasCalledCluster;
     private boolean isDecidedToCommit;
@@ -124,13 +128,15 @@ final class Commit {
         return writers.size() == 1 && !needsLog;
     }
 
-    /** Returns the refusal, if the work is rolled back. */
-    Optional<Result> prepareForCaller() {
+    /** Returns the refusal, if the work is rolled back. With {@code mayForget}, the leader may settle the branches. */
+    Optional<Result> prepareForCaller(boolean mayForget) {
+        this.mayForget = mayForget;
         Optional<Result> refusal = endWriters().or(this::prepareWriters);
         if (refusal.isEmpty()) {
-            // Otherwise a caller with more look-ups than the pool has connections would wait for itself.
+            // Otherwise a caller with more calls than the pool has connections would wait for itself.
             lookUps.forEach(XaBranch::commitReadOnly);
             lookUps.forEach(XaBranch::release);
+            releaseForgotten();
             return Optional.empty();
         }
         // This needs no recorded abort: no vote has left this process, so no Commit can list the branches.
@@ -142,8 +148,34 @@ final class Commit {
         return Optional.of(endReaders(judge(false, settlements, refusal)));
     }
 
+    private void releaseForgotten() {
+        writers.stream().filter(each -> each.vote().getForgotten()).forEach(forgotten::add);
+        writers.removeAll(forgotten);
+        if (!forgotten.isEmpty()) {
+            aborts.awaitCancels();
+        }
+        forgotten.forEach(XaBranch::leaveToCluster);
+    }
+
+    /** After {@link #prepareForCaller}: whether a branch has to wait for the outcome. */
+    boolean hasKeptBranches() {
+        return !readers.isEmpty() || !listPrepared().isEmpty();
+    }
+
+    List<Branch> forgottenVotes() {
+        return forgotten.stream().map(XaBranch::vote).toList();
+    }
+
+    void noticeForgottenEnds(TransactionStatus status) {
+        forgotten.forEach(each -> forgottenEnds.put(each.xid, Cluster.findSettlement(status, each.xid.number())));
+    }
+
+    List<Branch> preparedVotes() {
+        return votes().stream().filter(each -> each.getVote() == Vote.PREPARED).toList();
+    }
+
     /** With those of the services that this one has called. */
-    List<Branch> votes() {
+    private List<Branch> votes() {
         return Stream.concat(branches.stream().map(XaBranch::vote), callees.prepared().stream())
                 .filter(Objects::nonNull).toList();
     }
@@ -196,6 +228,10 @@ final class Commit {
                     writers.remove(branch);
                     readers.add(branch);
                 }
+            }
+            // A message or a notification has to follow the rows, so a service with one settles all its branches.
+            if (mayForget && readers.isEmpty() && writers.stream().allMatch(each -> each.resource.canDetach())) {
+                writers.forEach(XaBranch::forgetAfterPrepare);
             }
             for (XaBranch branch : writers) {
                 current = branch;
@@ -331,9 +367,7 @@ final class Commit {
             writers.stream().map(branch -> branch.resource).filter(NamedResource::takesNames)
                     .forEach(NamedResource::disconnect);
         }
-        if (!isJoined) {
-            settlements.putAll(callees.awaitSettlements());
-        }
+        settlements.putAll(isJoined ? forgottenEnds : callees.awaitSettlements(decided));
         return judge(commit, settlements, refusal);
     }
 

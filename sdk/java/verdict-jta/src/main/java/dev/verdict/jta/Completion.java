@@ -1,10 +1,10 @@
 package dev.verdict.jta;
 
 import dev.verdict.Hold;
+import dev.verdict.jta.internal.AfterReply.Need;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.TransactionStatus;
-import dev.verdict.v1.Vote;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.HeuristicRollbackException;
 import jakarta.transaction.RollbackException;
@@ -86,16 +86,18 @@ final class Completion {
         }
     }
 
-    /** Ends the work of a request. Its connections and synchronizations then wait for the outcome in a worker. */
+    /** Ends the work of a request. Whatever needs the outcome then waits for it in a worker. */
     Votes prepareForCaller() {
         Commit.Result refusal;
         try {
             manager.runAssociated(transaction, transaction::runBeforeCompletion);
             if (transaction.startPreparing()) {
                 Commit commit = new Commit(transaction, branches, callees, transaction::setStatus);
-                Optional<Commit.Result> refused = commit.prepareForCaller();
+                Need need = transaction.needAfterReply();
+                Optional<Commit.Result> refused = commit.prepareForCaller(need != Need.BRANCHES);
                 if (refused.isEmpty()) {
-                    return awaitOutcomeInBackground(commit);
+                    boolean waits = need != Need.NOTHING || commit.hasKeptBranches();
+                    return waits ? awaitOutcomeInBackground(commit) : forget(commit);
                 }
                 refusal = refused.get();
                 transaction.aborts.awaitCancels();
@@ -117,8 +119,17 @@ final class Completion {
                 refusal.status() == Status.STATUS_UNKNOWN);
     }
 
+    private Votes forget(Commit commit) {
+        try {
+            finish(Status.STATUS_PREPARED, false);
+        } finally {
+            transaction.complete();
+        }
+        return new Votes(commit.preparedVotes(), callees.receipts(), null, false);
+    }
+
     private Votes awaitOutcomeInBackground(Commit commit) {
-        List<Branch> prepared = commit.votes().stream().filter(each -> each.getVote() == Vote.PREPARED).toList();
+        List<Branch> prepared = commit.preparedVotes();
         // A branch or a receipt of a service that this one has called identifies this reply too.
         boolean needsReceipt = prepared.isEmpty() && callees.receipts().isEmpty();
         List<UUID> receipts = needsReceipt ? List.of(manager.cluster.newHold().xid()) : callees.receipts();
@@ -135,6 +146,11 @@ final class Completion {
                 if (decided.getOutcome() == Outcome.COMMITTED
                         && transaction.values.get(Runnable.class) instanceof Runnable whileLocked) {
                     whileLocked.run();
+                }
+                if (decided.getOutcome() == Outcome.COMMITTED) {
+                    // Listeners expect to see the request's rows.
+                    OutcomeWait.awaitSettlement(transaction, commit.forgottenVotes(), decided)
+                            .ifPresent(commit::noticeForgottenEnds);
                 }
                 Commit.Result result = commit.follow(decided);
                 last = result.status();
@@ -162,7 +178,8 @@ final class Completion {
         if (transaction.values.get(Consumer.class) instanceof Consumer<?> observer) {
             boolean isLate = last != Status.STATUS_ROLLEDBACK
                     && (!callees.prepared().isEmpty() || branches.stream().anyMatch(XaBranch::mayBePrepared));
-            if (!isLate || OutcomeWait.awaitSettlement(transaction, votes)) {
+            if (!isLate || OutcomeWait.awaitSettlement(transaction, votes.prepared(),
+                    TransactionStatus.getDefaultInstance()).isPresent()) {
                 ((Consumer<Boolean>) observer).accept(isLate);
             }
         }

@@ -33,11 +33,11 @@ final class DatabaseLocations {
     }
 
     static CheckDatabaseRequest locatePostgres(String resource, Connection connection) throws SQLException {
-        return locate(resource, connection, "SELECT current_database(), " + POSTGRES_SERVER);
+        return locate(resource, connection, "SELECT current_database(), " + POSTGRES_SERVER + ", session_user");
     }
 
     static CheckDatabaseRequest locateMysql(String resource, Connection connection) throws SQLException {
-        return locate(resource, connection, "SELECT COALESCE(DATABASE(), ''), " + MYSQL_SERVER);
+        return locate(resource, connection, "SELECT COALESCE(DATABASE(), ''), " + MYSQL_SERVER + ", ''");
     }
 
     private static CheckDatabaseRequest locate(String resource, Connection connection, String query)
@@ -45,7 +45,7 @@ final class DatabaseLocations {
         try (Statement statement = connection.createStatement(); ResultSet row = statement.executeQuery(query)) {
             row.next();
             return CheckDatabaseRequest.newBuilder().setResource(resource).setDatabase(row.getString(1))
-                    .setServer(row.getString(2)).build();
+                    .setServer(row.getString(2)).setLogin(row.getString(3)).build();
         }
     }
 

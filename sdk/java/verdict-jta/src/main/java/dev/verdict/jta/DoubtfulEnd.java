@@ -68,7 +68,7 @@ final class DoubtfulEnd {
         if (listed > 0 && !branch.resource.recovery.mayHaveEnded(branch.xid)) {
             return Settlement.SETTLEMENT_UNSPECIFIED;
         }
-        // A cluster of an older release has no record of the error, and would presume a missing branch done.
+        // If the report of the error is lost, the cluster would presume a missing branch done.
         cluster.retries.add("look for " + branch.xid, () -> retry() != Settlement.SETTLEMENT_UNSPECIFIED);
         return Settlement.HEURISTIC_HAZARD;
     }

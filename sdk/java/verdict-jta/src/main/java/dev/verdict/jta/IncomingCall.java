@@ -16,8 +16,8 @@ import java.util.stream.Stream;
 
 /**
  * A request that works in its caller's transaction, for adapters of transports. In one thread: {@link #join}, do the
- * work unless there is a {@link #refusal}, {@link #prepare}, and only then reply. The outcome is applied in the
- * background.
+ * work unless there is a {@link #refusal}, {@link #prepare}, and only then reply. The cluster applies the outcome,
+ * and synchronizations learn of it in the background.
  */
 public final class IncomingCall {
     /** The header or trailer of the reply. */
@@ -71,8 +71,7 @@ public final class IncomingCall {
             throw new SystemException("it is in test mode, and has no cluster");
         }
         if (headers.apply(CallContext.CALLER).isEmpty()) {
-            String problem = CallContext.CALLER + " is missing: a JTA service joins only the transactions of Java's "
-                    + "transaction manager";
+            String problem = CallContext.CALLER + " is missing: the caller needs one of Verdict's interceptors";
             // That caller may ignore the error, and commit.
             manager.cluster.abort(xid, List.of(), problem);
             throw new IllegalArgumentException(problem);

@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import dev.verdict.Hold;
+import dev.verdict.jta.internal.AfterReply;
 import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.jta.internal.xa.XaErrors;
 import jakarta.transaction.HeuristicMixedException;
@@ -333,7 +334,7 @@ final class JtaTransaction implements Transaction {
         return isJoined() ? RANDOM.nextInt(1 << 16, Integer.MAX_VALUE) : ++lastNumber;
     }
 
-    Callees.Call beginCall(String target) throws RollbackException {
+    Callees.Call beginCall(String target, Object request) throws RollbackException {
         if (!isJoined()) {
             hold.start();
         }
@@ -344,7 +345,7 @@ final class JtaTransaction implements Transaction {
         synchronized (this) {
             requireActive();
             try {
-                Callees.Call call = new Callees.Call(context.call(++lastNumber), target);
+                Callees.Call call = new Callees.Call(context.call(++lastNumber), target, request);
                 callees.begin(call);
                 return call;
             } catch (IllegalArgumentException limit) {
@@ -480,6 +481,11 @@ final class JtaTransaction implements Transaction {
                 rollbackCause = error;
             }
         }
+    }
+
+    /** In a called service: the most that one of its synchronizations needs after the reply. */
+    AfterReply.Need needAfterReply() {
+        return synchronizations.needAfterReply();
     }
 
     /** Only for the thread that {@link #leaveRunning} or {@link #startPreparing} has chosen. */

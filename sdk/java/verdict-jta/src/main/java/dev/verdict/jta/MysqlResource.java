@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
 import dev.verdict.jta.internal.db.BranchesTable;
+import dev.verdict.jta.internal.db.Detachment;
 import dev.verdict.jta.internal.db.Effects;
 import dev.verdict.jta.internal.db.KeptWrites;
 import dev.verdict.jta.internal.db.ProcedureWatch;
@@ -39,6 +40,12 @@ final class MysqlResource extends DatabaseResource {
     private final boolean takesCompounds;
     /** With a binary log, a crash of MariaDB turns the last ones into prepared branches, which would be aborted. */
     private final boolean losesOnePhaseCommits;
+    private final Detachment detachment;
+    /** Whether {@link #prepare} releases the branch from this session, which then goes on with other work. */
+    private boolean detaches;
+    /** Whether MariaDB was seen to do that. */
+    private boolean hasDetachedBefore;
+    private boolean isDetached;
     private boolean hasStartedReadOnly;
     /** Whether the branch's row and its XA END are left to {@link #prepare}. */
     private boolean isEndDeferred;
@@ -70,6 +77,7 @@ final class MysqlResource extends DatabaseResource {
             table = "`" + row.getString(2).replace("`", "``") + "`.verdict_branches";
             takesCompounds = row.getString(3).contains("MariaDB") && isDirect();
             losesOnePhaseCommits = row.getString(3).contains("MariaDB") && row.getBoolean(4);
+            detachment = Detachment.find(session.connection, driver, row.getString(3).contains("MariaDB"));
         }
     }
 
@@ -120,6 +128,8 @@ final class MysqlResource extends DatabaseResource {
     @Override
     public void start(Xid xid, int flags) throws XAException {
         isEndDeferred = false;
+        detaches = false;
+        isDetached = false;
         staysOpen = false;
         wasWarned = false;
         hasKeptWrites = false;
@@ -337,7 +347,30 @@ final class MysqlResource extends DatabaseResource {
 
     @Override
     String payload() {
-        return session.manager.cluster.readsOrigins() ? connectionId + "@" + location.getServer() : connectionId;
+        return (detaches ? "0" : connectionId) + "@" + location.getServer();
+    }
+
+    @Override
+    boolean canDetach() {
+        return detachment == Detachment.IN_REPLAY_MODE ? branches.mayUpdate() : detachment != Detachment.NEVER;
+    }
+
+    @Override
+    void detachAtPrepare() {
+        detaches = detachment.freesSession();
+    }
+
+    private boolean usesReplayMode() {
+        return detaches && detachment == Detachment.IN_REPLAY_MODE;
+    }
+
+    @Override
+    boolean reuseAfterDetach() {
+        // MySQL may have left a transaction open, which the return to auto-commit ends.
+        if (usesReplayMode() && !session.isExposed) {
+            session.autoCommit.allowDelay();
+        }
+        return detaches;
     }
 
     static String key(BranchXid xid) {
@@ -412,9 +445,18 @@ final class MysqlResource extends DatabaseResource {
 
     @Override
     public void end(Xid xid, int flags) throws XAException {
-        if (!isEndDeferred) {
-            driver.end(xid, flags);
+        if (isEndDeferred) {
+            return;
         }
+        try {
+            if (usesReplayMode() && flags == TMSUCCESS) {
+                session.execute(clearSession((BranchXid) xid));
+            }
+        } catch (SQLException error) {
+            session.disconnect();
+            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
+        }
+        driver.end(xid, flags);
     }
 
     private void catchUpOnEnd(Xid xid) throws XAException {
@@ -429,11 +471,23 @@ final class MysqlResource extends DatabaseResource {
         return staysOpen;
     }
 
+    /** An agent would kill the session that the row names, although that does other work by then. */
+    private String clearSession(BranchXid xid) {
+        return "UPDATE " + table + " SET connection_id = 0 WHERE gtrid = " + literal(xid.getGlobalTransactionId())
+                + " AND bqual = " + literal(xid.getBranchQualifier());
+    }
+
+    private static String prepareInReplayMode(BranchXid xid) {
+        return "SET STATEMENT pseudo_slave_mode = 1 FOR XA PREPARE " + key(xid) + ", " + xid.getFormatId();
+    }
+
     private int prepareInOneStatement(BranchXid xid) throws XAException {
         String key = key(xid);
         String name = key + ", " + xid.getFormatId();
         String row = insert() + " VALUES (" + key + ", " + connectionId + "); ";
-        String prepare = "XA END " + name + "; XA PREPARE " + name;
+        String prepare = usesReplayMode()
+                ? clearSession(xid) + "; XA END " + name + "; " + prepareInReplayMode(xid)
+                : "XA END " + name + "; XA PREPARE " + name;
         try {
             if (hasEarlyRow && !mayHaveLostRow && isDirect()) {
                 // The driver has not reconnected. If it does so now, the new session has no branch to end.
@@ -469,7 +523,13 @@ final class MysqlResource extends DatabaseResource {
             // Usual after a deadlock. The rollback shows whether the connection works.
         }
         try {
+            if (isDetached) {
+                // Otherwise the server takes the statement for a part of another transaction, and refuses it.
+                session.connection.setAutoCommit(true);
+            }
             driver.rollback(xid);
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
         } finally {
             boolean isIncomplete = wasWarned || KeptWrites.hasWarning(session.connection);
             hasKeptWrites = isIncomplete && !KeptWrites.isOnlyTemporary(session.connection);
@@ -483,14 +543,36 @@ final class MysqlResource extends DatabaseResource {
 
     @Override
     public int prepare(Xid xid) throws XAException {
-        if (isEndDeferred) {
-            return prepareInOneStatement((BranchXid) xid);
+        try {
+            int answer = isEndDeferred ? prepareInOneStatement((BranchXid) xid) : prepareAfterEnd((BranchXid) xid);
+            if (detaches && answer == XA_OK) {
+                noticeDetachment();
+            }
+            return answer;
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
+        }
+    }
+
+    private int prepareAfterEnd(BranchXid xid) throws XAException, SQLException {
+        if (usesReplayMode()) {
+            session.execute(prepareInReplayMode(xid));
+            return XA_OK;
         }
         try {
             return driver.prepare(xid);
         } catch (XAException error) {
             throw disconnectIfRolledBack(error);
         }
+    }
+
+    private void noticeDetachment() throws SQLException {
+        if (usesReplayMode() && !hasDetachedBefore) {
+            Detachment.requireDetached(session.connection);
+            hasDetachedBefore = true;
+        }
+        Detachment.informDriver(session.connection, driver);
+        isDetached = true;
     }
 
     @Override

@@ -95,6 +95,20 @@ class NamedResource implements XAResource {
         return true;
     }
 
+    /** Whether the leader can settle a prepared branch while this process goes on without it. */
+    boolean canDetach() {
+        return false;
+    }
+
+    /** The next {@code prepare} is to release the branch from its session. */
+    void detachAtPrepare() {
+    }
+
+    /** After such a {@code prepare}. Returns false if only closing the connection releases the branch. */
+    boolean reuseAfterDetach() {
+        return true;
+    }
+
     /** Whether the branch has yet to end although {@code prepare} has returned XA_RDONLY. */
     boolean staysOpen() {
         return false;

@@ -2,10 +2,13 @@ package dev.verdict.jta;
 
 import dev.verdict.VerdictException;
 import dev.verdict.jta.internal.Backoff;
+import dev.verdict.v1.Branch;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Settlement;
 import dev.verdict.v1.State;
 import dev.verdict.v1.TransactionStatus;
+import java.util.List;
+import java.util.Optional;
 
 /** A called service's wait for the outcome. It sends no holds, so the cluster notices if the caller dies. */
 final class OutcomeWait {
@@ -42,22 +45,32 @@ final class OutcomeWait {
         throw new IllegalStateException("the transaction manager was closed");
     }
 
-    /** Waits until the rows of these votes are visible or gone. Returns false if it cannot find that out. */
-    static boolean awaitSettlement(JtaTransaction transaction, Votes votes) {
-        for (Backoff backoff = new Backoff(); !transaction.manager.workers.isShutdown(); backoff.pause()) {
+    /**
+     * Waits until the rows of these branches are visible or gone, unless the known status shows that. Returns the last
+     * status, or nothing if it cannot find that out.
+     */
+    static Optional<TransactionStatus> awaitSettlement(
+            JtaTransaction transaction, List<Branch> branches, TransactionStatus known) {
+        TransactionStatus status = known;
+        for (Backoff backoff = new Backoff(); !haveEnded(branches, status);) {
+            if (transaction.manager.workers.isShutdown()) {
+                return Optional.empty();
+            }
+            backoff.pause();
             try {
-                TransactionStatus status = transaction.manager.cluster.get(transaction.xid);
-                if (status.getState() == State.EXPIRED || votes.prepared().stream().allMatch(each ->
-                        Cluster.findSettlement(status, each.getNumber()) != Settlement.SETTLEMENT_UNSPECIFIED)) {
-                    return true;
-                }
+                status = transaction.manager.cluster.get(transaction.xid);
             } catch (VerdictException error) {
                 if (Cluster.isFinal(error)) {
-                    return false;
+                    return Optional.empty();
                 }
             }
         }
-        return false;
+        return Optional.of(status);
+    }
+
+    private static boolean haveEnded(List<Branch> branches, TransactionStatus status) {
+        return status.getState() == State.EXPIRED || branches.stream().allMatch(each ->
+                Cluster.findSettlement(status, each.getNumber()) != Settlement.SETTLEMENT_UNSPECIFIED);
     }
 
     /** The caller may have committed with the votes of another copy of the request. */

@@ -295,9 +295,9 @@ final class PostgresResource extends DatabaseResource {
                 IDENTITIES.put(server, queryRow(IDENTITY));
             }
             List<String> identity = IDENTITIES.get(server);
-            String position = session.manager.cluster.readsOrigins() ? row.get(3) : null;
+            String position = row.get(3);
             if (row.get(1) != null) {
-                String startedMs = row.get(3) == null ? null : row.get(3).split("-")[1];
+                String startedMs = position == null ? null : position.split("-")[1];
                 KNOWN_SERVERS.put(location,
                         new KnownServer(identity.get(2), identity.get(0) + "/" + identity.get(1), startedMs));
             }
@@ -393,6 +393,11 @@ final class PostgresResource extends DatabaseResource {
     }
 
     @Override
+    boolean canDetach() {
+        return true;
+    }
+
+    @Override
     boolean acceptSettlement() {
         try {
             session.connection.setAutoCommit(true);
@@ -434,7 +439,7 @@ final class PostgresResource extends DatabaseResource {
 
     /** Takes one message. Returns false if an assumption was wrong, and nothing is prepared. */
     private boolean checkAndPrepare(String prepare) throws XAException {
-        String checks = leaveRole() + assumed.selectEvidence(session.manager.cluster.readsOrigins());
+        String checks = leaveRole() + assumed.selectEvidence();
         try (Statement statement = session.connection.createStatement()) {
             forbidWrites(false);
             mayBePrepared = true;

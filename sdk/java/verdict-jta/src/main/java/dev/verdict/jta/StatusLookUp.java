@@ -1,7 +1,6 @@
 package dev.verdict.jta;
 
 import dev.verdict.VerdictException;
-import dev.verdict.v1.OperatorNote;
 import dev.verdict.v1.TransactionStatus;
 import java.util.Optional;
 import java.util.UUID;
@@ -23,8 +22,6 @@ final class StatusLookUp {
         }
     }
 
-    /** The author of the note with which the leader reports a wait. */
-    private static final String LOCK_WAITS = "lock waits";
     /** It delays the rollback after a timeout. */
     private static final long LOCK_WAIT_LIMIT_MS = 500;
 
@@ -56,8 +53,7 @@ final class StatusLookUp {
     /** For which lock the transaction waits, if the leader knows that and replies at once. */
     CompletableFuture<Optional<String>> findLockWait(UUID xid) {
         return CompletableFuture.completedFuture(xid).thenApplyAsync(cluster::get, workers)
-                .thenApply(status -> status.getWordsList().stream().filter(note -> note.getWho().equals(LOCK_WAITS))
-                        .map(OperatorNote::getWhy).findFirst())
+                .thenApply(status -> Optional.of(status.getLockWait()).filter(wait -> !wait.isEmpty()))
                 .exceptionally(error -> Optional.empty())
                 .completeOnTimeout(Optional.empty(), LOCK_WAIT_LIMIT_MS, TimeUnit.MILLISECONDS);
     }

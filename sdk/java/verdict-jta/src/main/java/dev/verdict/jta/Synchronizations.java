@@ -1,9 +1,12 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.AfterReply;
+import dev.verdict.jta.internal.AfterReply.Need;
 import jakarta.transaction.Synchronization;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.ArrayList;
+import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
 import java.util.UUID;
@@ -30,12 +33,17 @@ final class Synchronizations {
         return calledInterposed < interposed.size() ? interposed.get(calledInterposed++) : null;
     }
 
+    private synchronized List<Synchronization> list() {
+        return Stream.concat(interposed.stream(), ordinary.stream()).toList();
+    }
+
+    Need needAfterReply() {
+        return list().stream().map(each -> each instanceof AfterReply known ? known.need() : Need.OUTCOME)
+                .max(Comparator.naturalOrder()).orElse(Need.NOTHING);
+    }
+
     void afterCompletion(UUID xid, int status) {
-        List<Synchronization> all;
-        synchronized (this) {
-            all = Stream.concat(interposed.stream(), ordinary.stream()).toList();
-        }
-        for (Synchronization each : all) {
+        for (Synchronization each : list()) {
             try {
                 each.afterCompletion(status);
             } catch (RuntimeException | Error error) {

@@ -42,8 +42,11 @@ public final class VerdictDataSource implements DataSource {
     private final AgroalDataSource pool;
     private final PoolIntegration integration;
     private final Login login;
+    private final PoolWait wait;
 
-    private VerdictDataSource(String resource, AgroalDataSource pool, PoolIntegration integration, Login login) {
+    private VerdictDataSource(
+            String resource, AgroalDataSource pool, PoolIntegration integration, Login login, PoolWait wait) {
+        this.wait = wait;
         this.resource = resource;
         this.login = login;
         this.pool = pool;
@@ -89,7 +92,10 @@ public final class VerdictDataSource implements DataSource {
             return this;
         }
 
-        /** How long {@code getConnection} waits for a free connection. The default is 30 seconds. */
+        /**
+         * How long {@code getConnection} waits for a free connection. The default is 30 seconds. In its caller's
+         * transaction, a service waits at most three.
+         */
         public Builder acquisitionTimeout(Duration timeout) {
             acquisitionTimeout = timeout;
             return this;
@@ -169,9 +175,10 @@ public final class VerdictDataSource implements DataSource {
             }
             PoolSource.NEXT.set(() -> DatabaseSession.open(manager, source, resources, routines));
             try {
-                AgroalDataSource pool = AgroalDataSource.from(settings, new Warnings(resource));
+                PoolWait wait = new PoolWait(resource, manager);
+                AgroalDataSource pool = AgroalDataSource.from(wait.limit(settings.get()), new Warnings(resource));
                 manager.closeLast(new PoolShutdown(resource, pool));
-                return new VerdictDataSource(resource, pool, integration, login);
+                return new VerdictDataSource(resource, pool, integration, login, wait);
             } finally {
                 PoolSource.NEXT.remove();
             }
@@ -280,9 +287,7 @@ public final class VerdictDataSource implements DataSource {
             if (!String.valueOf(error.getMessage()).contains("acquisition timeout")) {
                 throw error;
             }
-            throw new SQLException(resource + ": no connection became free within the acquisition timeout, with "
-                    + pool.getMetrics().activeCount() + " in use: raise the pool's max-size. Suspended transactions "
-                    + "keep theirs, and so do writing calls until their outcome", error);
+            throw wait.timeOut(pool.getMetrics().activeCount(), error);
         }
     }
 

@@ -93,7 +93,8 @@ public final class VerdictTransactionManager implements TransactionManager, User
         setups = new DeferredSetups(settings.defersTables);
         cluster = isInTestMode ? new NoCluster(settings.client)
                 : new Cluster(settings.client, settings.clusterId, outcomeTimeout, settings.startTimeout);
-        namesBranches = settings.namesBranches;
+        // The abort of a named branch is looked up in the cluster, and test mode has none.
+        namesBranches = settings.namesBranches && !isInTestMode;
         statuses = new StatusLookUp(cluster, workers);
         earlierBranches =
                 new EarlierBranches(cluster, settings.awaitsEarlierBranches && !isInTestMode && !isRecoveryOnly);
@@ -236,7 +237,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
 
     /**
      * For metrics. The listener gets the last {@link Status} of each transaction (committed, rolled back or unknown)
-     * and its duration. It must not block.
+     * and its duration. It must not block. A called service reports only the outcomes that it learns.
      */
     public void onCompletion(BiConsumer<Integer, Duration> listener) {
         listeners.add(Objects.requireNonNull(listener));
@@ -398,7 +399,9 @@ public final class VerdictTransactionManager implements TransactionManager, User
         transaction.released.thenRun(() -> {
             alarm.cancel(false);
             open.remove(transaction);
-            notifyListeners(transaction.getStatus(), Duration.ofNanos(System.nanoTime() - begunAt));
+            if (transaction.getStatus() != Status.STATUS_PREPARED) {
+                notifyListeners(transaction.getStatus(), Duration.ofNanos(System.nanoTime() - begunAt));
+            }
         });
         associate(transaction);
         retrying.noticeBegin(transaction);

@@ -21,19 +21,25 @@ import java.util.stream.Stream;
  *   mixed TEXT                         it had to roll back, but a part may be committed
  * </pre>
  *
- * @param receipts a new xid for each request without a prepared branch. The first caller commits these as empty
- *     transactions, so that such a request can find out whether its reply was the one that counted. A READ_ONLY vote
- *     would not do: the cluster forgets it when the transaction ends.
+ * @param receipts a new xid for each request that needs the outcome, and has no prepared branch. The first caller
+ *     commits these as empty transactions, so that such a request can find out whether its reply was the one that
+ *     counted. A READ_ONLY vote would not do: the cluster forgets it when the transaction ends.
  * @param refusal null if the work can commit
  */
 record Votes(List<Branch> prepared, List<UUID> receipts, String refusal, boolean isMixed) {
     static final String HEADER = "verdict-votes";
     static final String UNJOINED = "If the service has not joined the transaction, its work may be committed";
     static final String CONFLICT = "conflict: ";
+    /** Of a service that has enlisted itself. */
+    static final Votes NONE = new Votes(List.of(), List.of(), null, false);
     private static final int MAX_TEXT = 1000;
 
     static Votes refused(String why) {
         return new Votes(List.of(), List.of(), why, false);
+    }
+
+    Votes withRefusal(String why) {
+        return new Votes(prepared, receipts, why, isMixed);
     }
 
     boolean isConflict() {

@@ -36,6 +36,7 @@ final class XaBranch {
     private Branch vote;
     private Exception refusal;
     private Settlement settlement = Settlement.SETTLEMENT_UNSPECIFIED;
+    private boolean isForgotten;
     private boolean needsForget;
     private boolean isDoubtful;
     private long preparedAt;
@@ -103,6 +104,19 @@ final class XaBranch {
         return Branch.newBuilder().setNumber(xid.number()).setResource(xid.resource());
     }
 
+    /** In a called service, before {@link #prepare}: the leader is to settle the branch. */
+    void forgetAfterPrepare() {
+        isForgotten = true;
+        resource.detachAtPrepare();
+    }
+
+    /** Gives back the connection of a forgotten branch. If the session still has the branch, it is closed. */
+    void leaveToCluster() {
+        phase = Phase.FINISHED;
+        isReusable = resource.reuseAfterDetach();
+        release();
+    }
+
     /** Sets the vote. */
     void prepare() {
         Branch.Builder next = newVote();
@@ -120,6 +134,7 @@ final class XaBranch {
                 throw XaErrors.create(XAException.XAER_PROTO, "prepare returned " + answer, null);
             }
             next.setVote(mayBePrepared() ? Vote.PREPARED : Vote.READ_ONLY);
+            next.setForgotten(isForgotten && mayBePrepared());
         } catch (XAException | RuntimeException error) {
             refusal = error;
             noteKeptWrites();

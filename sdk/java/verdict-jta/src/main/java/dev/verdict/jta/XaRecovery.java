@@ -188,7 +188,7 @@ final class XaRecovery implements Participant, AutoCloseable {
         try {
             return settleOnce(xid, payload, commit);
         } catch (XAException | RuntimeException error) {
-            // A cluster of an older release has no record of the error, so only this reply can carry the hazard.
+            // If the report of the error is lost, only this reply can carry the hazard.
             long by = System.nanoTime() + LOOK_LIMIT.toNanos();
             while (mayHaveEnded(xid) && System.nanoTime() - by < 0) {
                 try {

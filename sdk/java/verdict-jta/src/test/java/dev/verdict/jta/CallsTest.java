@@ -8,6 +8,8 @@ import dev.verdict.Verdict;
 import dev.verdict.Xids;
 import dev.verdict.servers.Await;
 import dev.verdict.testing.TestCluster;
+import dev.verdict.v1.Branch;
+import dev.verdict.v1.EnlistRequest;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.State;
 import jakarta.transaction.RollbackException;
@@ -96,6 +98,22 @@ class CallsTest extends ScriptedBase {
         assertTrue(call.end(votes).isPresent());
         awaitEnded(xid, Outcome.ABORTED);
         assertTrue(serve(call).contains("the request is late"));
+    }
+
+    @Test
+    void aSuccessWithoutVotesCountsIfTheServiceHasEnlistedItself() throws Exception {
+        UUID xid = begin(first);
+        for (OutgoingCall.Reply reply : List.of(OutgoingCall.Reply.SUCCESS, OutgoingCall.Reply.ERROR)) {
+            OutgoingCall call = call();
+            int number = Integer.parseInt(call.headers().get("verdict-branch"));
+            client.enlist(EnlistRequest.newBuilder().setXid(Xids.toBytes(xid))
+                    .addBranches(Branch.newBuilder().setNumber(number).setResource("b")).build());
+            assertEquals(reply == OutgoingCall.Reply.SUCCESS, call.end(null, reply).isEmpty());
+        }
+        assertRolledBack("lacks verdict-votes");
+        begin();
+        call().end(null, OutgoingCall.Reply.SUCCESS);
+        assertRolledBack("lacks verdict-votes");
     }
 
     /** Serves a request that prepares nothing, and records its callbacks. */
@@ -201,7 +219,9 @@ class CallsTest extends ScriptedBase {
         UUID xid = Xids.next();
         Map<String, String> headers = Map.of("verdict-xid", xid.toString(), "verdict-branch", "1",
                 "verdict-caller", manager.cluster.id + " 1000");
-        assertTrue(IncomingCall.join(manager, name -> List.of(headers.get(name))).prepare().startsWith("prepared"));
+        IncomingCall incoming = IncomingCall.join(manager, name -> List.of(headers.get(name)));
+        manager.getTransaction().registerSynchronization(recorder(" service", () -> { }));
+        assertTrue(incoming.prepare().startsWith("prepared"));
         Await.until("the service has given up", () -> manager.activeTransactions() == 0);
         assertEquals(Outcome.ABORTED, client.get(xid).getOutcome());
     }

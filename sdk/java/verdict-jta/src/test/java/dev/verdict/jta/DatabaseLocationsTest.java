@@ -3,13 +3,8 @@ package dev.verdict.jta;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
-import dev.verdict.ResourceCheck;
-import dev.verdict.Verdict;
 import dev.verdict.v1.CheckDatabaseRequest;
 import dev.verdict.v1.CheckDatabaseResponse;
-import io.grpc.Server;
-import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
-import java.net.InetSocketAddress;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -45,17 +40,5 @@ class DatabaseLocationsTest {
             check(locations, server, CheckDatabaseResponse.newBuilder().setUnchecked("no agent"));
         }
         assertEquals(List.of("one", "two"), asked);
-    }
-
-    @Test
-    void nodeWithoutTheCallLeavesTheDatabaseUnchecked() throws Exception {
-        Server older = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0)).build().start();
-        try (Verdict client = Verdict.builder().ignoreEnvironment().nodes("127.0.0.1:" + older.getPort()).build()) {
-            assertEquals("the node runs an older release", ResourceCheck
-                    .compareDatabase(client, CheckDatabaseRequest.getDefaultInstance(), Duration.ofSeconds(30))
-                    .getUnchecked());
-        } finally {
-            older.shutdownNow();
-        }
     }
 }

@@ -1,5 +1,7 @@
 package dev.verdict.jta;
 
+import static dev.verdict.jta.RestoredNode.FROZEN;
+import static dev.verdict.jta.RestoredNode.INTERRUPTED;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
@@ -112,8 +114,16 @@ class RestoreTest {
     @Test
     void anXidFromAfterTheLossHasNotRunDespiteASilentNode() {
         node.header = node.frozenBeforeMs + "," + (node.frozenBeforeMs + 60_000);
-        node.errors.add("no reply");
+        node.errors.add(INTERRUPTED);
         assertThrows(AbortedException.class, client.transaction()::commit);
+    }
+
+    @Test
+    void theTextOfAnErrorDoesNotFreezeAnXid() {
+        node.frozenBeforeMs = 0;
+        node.errors.add(INTERRUPTED);
+        client.transaction().commit();
+        assertEquals(2, node.xids.size());
     }
 
     @Test
@@ -124,13 +134,13 @@ class RestoreTest {
         // An xid that was read is not replaced.
         List.of(lost, unoffered).forEach(Transaction::xid);
         for (Transaction each : List.of(client.beginOnce("order"), client.transaction(), lost)) {
-            node.errors.addAll(each == lost ? List.of("the leader was lost", "FROZEN") : List.of("FROZEN"));
+            node.errors.addAll(each == lost ? List.of(INTERRUPTED, FROZEN) : List.of(FROZEN));
             each.commit();
         }
-        node.errors.add("FROZEN");
+        node.errors.add(FROZEN);
         assertFalse(new Result(client.rollback(Xids.next(), "another client has made it")).isAborted());
         node.header = "";
-        node.errors.add("FROZEN");
+        node.errors.add(FROZEN);
         unoffered.commit();
     }
 

@@ -1,11 +1,16 @@
 package dev.verdict.jta;
 
+import com.google.protobuf.Any;
 import com.google.protobuf.ByteString;
 import dev.verdict.Xids;
 import dev.verdict.v1.BeginRequest;
+import dev.verdict.v1.CheckDatabaseRequest;
+import dev.verdict.v1.CheckDatabaseResponse;
 import dev.verdict.v1.ClusterStatusRequest;
 import dev.verdict.v1.ClusterStatusResponse;
 import dev.verdict.v1.CommitRequest;
+import dev.verdict.v1.DatabasesGrpc;
+import dev.verdict.v1.ErrorDetail;
 import dev.verdict.v1.GetRequest;
 import dev.verdict.v1.OperatorGrpc;
 import dev.verdict.v1.Outcome;
@@ -33,11 +38,13 @@ import java.util.concurrent.CopyOnWriteArrayList;
 
 /** A scripted node of a cluster that was just restored. It commits whatever is not frozen. */
 final class RestoredNode extends TransactionsGrpc.TransactionsImplBase implements ServerInterceptor, AutoCloseable {
+    static final ErrorDetail INTERRUPTED = ErrorDetail.newBuilder().setCode(ErrorDetail.Code.INTERRUPTED).build();
+    static final ErrorDetail FROZEN = INTERRUPTED.toBuilder().setFrozen(true).build();
     private static final String ID = "07".repeat(16);
 
     final List<UUID> xids = new CopyOnWriteArrayList<>();
-    /** The texts with which the next calls fail. */
-    final List<String> errors = new CopyOnWriteArrayList<>();
+    /** The details with which the next calls fail, all with one text. */
+    final List<ErrorDetail> errors = new CopyOnWriteArrayList<>();
     volatile long frozenBeforeMs = System.currentTimeMillis() + 290_000;
     volatile String header = frozenBeforeMs + "," + frozenBeforeMs;
     volatile CommitRequest lastCommit;
@@ -51,6 +58,13 @@ final class RestoredNode extends TransactionsGrpc.TransactionsImplBase implement
                     @Override
                     public void clusterStatus(ClusterStatusRequest request, StreamObserver<ClusterStatusResponse> to) {
                         to.onNext(ClusterStatusResponse.newBuilder().setCluster(ByteString.fromHex(ID)).build());
+                        to.onCompleted();
+                    }
+                })
+                .addService(new DatabasesGrpc.DatabasesImplBase() {
+                    @Override
+                    public void checkDatabase(CheckDatabaseRequest request, StreamObserver<CheckDatabaseResponse> to) {
+                        to.onNext(CheckDatabaseResponse.getDefaultInstance());
                         to.onCompleted();
                     }
                 }).build().start();
@@ -79,8 +93,11 @@ final class RestoredNode extends TransactionsGrpc.TransactionsImplBase implement
     private void answer(ByteString xid, long postdatedMs, StreamObserver<TransactionStatus> caller) {
         xids.add(Xids.fromBytes(xid));
         if (!errors.isEmpty() || Xids.timeMillis(Xids.fromBytes(xid)) - postdatedMs < frozenBeforeMs) {
-            String text = errors.isEmpty() ? "FROZEN: restored" : errors.remove(0);
-            caller.onError(Status.UNAVAILABLE.withDescription(text).asException(withDate(new Metadata())));
+            ErrorDetail detail = errors.isEmpty() ? FROZEN : errors.remove(0);
+            Metadata trailers = withDate(new Metadata());
+            trailers.put(Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER),
+                    com.google.rpc.Status.newBuilder().addDetails(Any.pack(detail)).build().toByteArray());
+            caller.onError(Status.UNAVAILABLE.withDescription("FROZEN: restored").asException(trailers));
         } else {
             caller.onNext(TransactionStatus.newBuilder().setXid(xid).setOutcome(Outcome.COMMITTED).build());
             caller.onCompleted();

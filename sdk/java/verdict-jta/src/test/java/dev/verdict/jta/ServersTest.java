@@ -329,7 +329,7 @@ class ServersTest extends ServersBase {
                 VerdictTransactionManager other = VerdictTransactionManager.builder(nodes).build()) {
             String text = assertThrows(IllegalStateException.class,
                     VerdictDataSource.builder(other, "bank", bank.xaDataSource())::build).getMessage();
-            assertTrue(text.contains("with the application's role"), text);
+            assertTrue(text.contains("log in as the same role"), text);
         }
     }
 

@@ -9,6 +9,7 @@ import dev.verdict.Verdict;
 import dev.verdict.testing.TestCluster;
 import jakarta.transaction.RollbackException;
 import jakarta.transaction.Status;
+import jakarta.transaction.Synchronization;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -76,11 +77,20 @@ class TenantCallsTest {
     /** Begins a transaction at the bank, and calls the service. The result is the last status there. */
     private static CompletableFuture<Integer> call(Service service, boolean writes) throws Exception {
         CompletableFuture<Integer> end = new CompletableFuture<>();
-        service.manager.onCompletion((status, duration) -> end.complete(status));
         bank.manager.begin();
         bank.manager.getTransaction().enlistResource(bank.resource);
         OutgoingCall call = OutgoingCall.begin(bank.manager, "service").orElseThrow();
         IncomingCall incoming = IncomingCall.join(service.manager, name -> List.of(call.headers().get(name)));
+        service.manager.getTransaction().registerSynchronization(new Synchronization() {
+            @Override
+            public void beforeCompletion() {
+            }
+
+            @Override
+            public void afterCompletion(int status) {
+                end.complete(status);
+            }
+        });
         if (writes) {
             service.manager.getTransaction().enlistResource(service.resource);
         }

@@ -1,10 +1,12 @@
 package dev.verdict.spring;
 
+import dev.verdict.jta.internal.AfterReply.Need;
 import dev.verdict.spring.internal.caches.CacheRules;
 import jakarta.persistence.CacheRetrieveMode;
 import jakarta.persistence.CacheStoreMode;
 import jakarta.transaction.Status;
 import jakarta.transaction.TransactionSynchronizationRegistry;
+import java.util.function.Supplier;
 import org.hibernate.cache.spi.access.AccessType;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
@@ -30,7 +32,8 @@ final class CachesInCall {
         session.setProperty("jakarta.persistence.cache.retrieveMode", CacheRetrieveMode.BYPASS);
         session.setProperty("jakarta.persistence.cache.storeMode", CacheStoreMode.BYPASS);
         var actions = session.getActionQueue();
-        DeferredListeners.of(registry).addBeforeListeners(status -> {
+        Supplier<Need> need = () -> actions.hasAfterTransactionActions() ? Need.BRANCHES : Need.OUTCOME;
+        DeferredListeners.of(registry).addBeforeListeners(need, status -> {
             if (actions.hasAfterTransactionActions()) {
                 evictTransactional(factory);
             }

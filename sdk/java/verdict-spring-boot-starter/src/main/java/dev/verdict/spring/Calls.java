@@ -1,22 +1,13 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
-import dev.verdict.jta.OutgoingCall;
 import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.spring.internal.Libraries;
 import dev.verdict.spring.internal.SpringInternals;
-import jakarta.transaction.RollbackException;
-import java.io.Closeable;
-import java.io.IOException;
-import java.net.URI;
 import java.util.List;
-import java.util.Optional;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import org.springframework.beans.factory.ObjectProvider;
-import org.springframework.dao.CannotAcquireLockException;
-import org.springframework.transaction.IllegalTransactionStateException;
-import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
 /** What the transports of calls have in common. */
@@ -58,34 +49,6 @@ final class Calls {
         if (Libraries.HAS_JPA && !starters.isPlain()) {
             throw new IllegalStateException("set verdict.compatibility=plain: in its caller's transaction, a service "
                     + "cannot share the request's entities with its listeners, as other JTA managers do");
-        }
-    }
-
-    /** Null if the request goes without a context. */
-    static OutgoingCall beginHttp(VerdictTransactionManager manager, URI uri, boolean isMandatory) {
-        // The cluster records the name with an abort, and the other parts may have secrets.
-        String name = String.valueOf(uri.getRawAuthority()).replaceFirst(".*@", "");
-        if (isMandatory && manager.getTransaction() == null) {
-            throw new IllegalTransactionStateException(describeMissingTransaction(name));
-        }
-        try {
-            return OutgoingCall.begin(manager, name).orElse(null);
-        } catch (RollbackException error) {
-            throw new UnexpectedRollbackException(error.getMessage(), error);
-        }
-    }
-
-    /** Closes the response and throws, unless the application may see it. */
-    static void endHttp(OutgoingCall call, int status, String votes, Closeable response) throws IOException {
-        Optional<String> problem = call.end(votes);
-        if (call.isConflict()) {
-            response.close();
-            throw new CannotAcquireLockException(problem.orElseThrow());
-        }
-        // Without votes, a plain error status would hide that the service may have committed.
-        if (problem.isPresent() && (votes == null || status < 400)) {
-            response.close();
-            throw new UnexpectedRollbackException(problem.get() + " (HTTP status " + status + ")");
         }
     }
 }

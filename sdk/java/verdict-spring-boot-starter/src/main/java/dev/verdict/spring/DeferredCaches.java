@@ -177,7 +177,7 @@ final class DeferredCaches implements BeanPostProcessor {
         threads.get().requireTenantsToFollow();
         DeferredListeners.of(registry).addWhileLocked(threads.get().prepare(changes::putWhileLocked));
         Runnable apply = threads.get().prepare(changes::apply);
-        DeferredListeners.of(registry).addBeforeListeners(status -> {
+        DeferredListeners.of(registry).addBeforeListeners(changes::need, status -> {
             changes.setOutcome(status);
             try {
                 apply.run();

@@ -1,10 +1,12 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
+import dev.verdict.jta.internal.AfterReply;
 import jakarta.transaction.Synchronization;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
+import java.util.Comparator;
 import java.util.Deque;
 import java.util.List;
 import java.util.Queue;
@@ -12,13 +14,15 @@ import java.util.concurrent.ConcurrentLinkedDeque;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.function.Consumer;
 import java.util.function.IntConsumer;
+import java.util.function.Supplier;
 
 /** The callbacks of a called service's methods, which wait for the caller's outcome. */
-final class DeferredListeners implements Synchronization {
+final class DeferredListeners implements Synchronization, AfterReply {
     private static final Logger LOG = System.getLogger(DeferredListeners.class.getName());
 
     private final Deque<Runnable> methods = new ConcurrentLinkedDeque<>();
     private final Queue<Runnable> whileLocked = new ConcurrentLinkedQueue<>();
+    private final Queue<Supplier<Need>> needs = new ConcurrentLinkedQueue<>();
     private int outcome;
 
     static DeferredListeners of(TransactionSynchronizationRegistry registry) {
@@ -51,12 +55,19 @@ final class DeferredListeners implements Synchronization {
         registry.putResource(Consumer.class, earlier == null ? guarded : earlier.andThen(guarded));
     }
 
-    void addBeforeListeners(IntConsumer task) {
+    void addBeforeListeners(Supplier<Need> need, IntConsumer task) {
+        needs.add(need);
         methods.addFirst(() -> task.accept(outcome));
     }
 
-    void add(Runnable callbacks) {
+    void add(Need need, Runnable callbacks) {
+        needs.add(() -> need);
         methods.add(callbacks);
+    }
+
+    @Override
+    public Need need() {
+        return needs.stream().map(Supplier::get).max(Comparator.naturalOrder()).orElse(Need.NOTHING);
     }
 
     /** Only for the callbacks. */

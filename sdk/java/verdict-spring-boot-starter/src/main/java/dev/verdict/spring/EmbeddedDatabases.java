@@ -35,7 +35,7 @@ final class EmbeddedDatabases implements BeanPostProcessor {
             SimpleDriverDataSource plain = database.unwrap(SimpleDriverDataSource.class);
             VerdictProperties.Pool pool = properties.datasource().pool();
             XADataSource driver = FurtherDataSources.createDriver(name, new VerdictProperties.FurtherDatasource(
-                    null, plain.getUrl(), plain.getUsername(), plain.getPassword(), null, Map.of(), "", pool));
+                    null, plain.getUrl(), plain.getUsername(), plain.getPassword(), null, Map.of(), "", pool, false));
             return new Joined(database, DataSources.pool(findManager(name), driver, "", pool, false,
                     "embedded-" + count.incrementAndGet()));
         } catch (SQLException error) {

@@ -1,6 +1,7 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
+import dev.verdict.jta.OutgoingCall.Reply;
 import dev.verdict.jta.VerdictTransactionManager;
 import io.grpc.ForwardingServerCall.SimpleForwardingServerCall;
 import io.grpc.ForwardingServerCallListener.SimpleForwardingServerCallListener;
@@ -116,6 +117,8 @@ final class GrpcCallee implements ServerInterceptor {
         synchronized void send(IncomingCall incoming) {
             if (status == null) {
                 incoming.setRollbackOnly("a call in a transaction cannot be asynchronous");
+            } else if (VerdictGrpc.judge(status) == Reply.FAILURE) {
+                incoming.setRollbackOnly("the call ended with " + status.getCode());
             }
             VerdictGrpc.replace(trailers, IncomingCall.VOTES, incoming.prepare());
             if (incoming.refusal().isPresent() && (status == null || status.isOk())) {

@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import com.google.protobuf.MessageLite;
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.OutgoingCall;
 import dev.verdict.jta.VerdictTransactionManager;
@@ -13,7 +14,9 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import jakarta.transaction.RollbackException;
+import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.CopyOnWriteArrayList;
 import org.springframework.dao.CannotAcquireLockException;
 
 /** Sends the context with a gRPC call, and takes the votes from its trailers. */
@@ -33,9 +36,11 @@ final class GrpcCaller implements ClientInterceptor {
                     .withDescription(Calls.describeMissingTransaction(method.getFullMethodName()))
                     .asRuntimeException();
         }
+        // The message is added when it is sent.
+        List<Object> request = new CopyOnWriteArrayList<>(List.of(method.getFullMethodName()));
         OutgoingCall call;
         try {
-            call = OutgoingCall.begin(manager, method.getFullMethodName()).orElse(null);
+            call = OutgoingCall.begin(manager, method.getFullMethodName(), request).orElse(null);
         } catch (RollbackException error) {
             throw Status.ABORTED.withDescription(error.getMessage()).withCause(error).asRuntimeException();
         }
@@ -51,17 +56,29 @@ final class GrpcCaller implements ClientInterceptor {
                     }
                 }, headers);
             }
+
+            @Override
+            public void sendMessage(Q message) {
+                // Another kind of message may be changed and sent again, and would still equal itself.
+                request.add(message instanceof MessageLite ? message : new Object());
+                super.sendMessage(message);
+            }
         };
     }
 
     private static Status end(OutgoingCall call, Status status, String votes) {
-        if (votes == null && !status.isOk()) {
-            return status.augmentDescription(call.fail(status.asException()));
-        }
-        Optional<String> problem = call.end(votes);
+        boolean hasReply = votes != null || status.isOk();
+        Optional<String> problem = hasReply ? call.end(votes, VerdictGrpc.judge(status))
+                : Optional.of(call.fail(status.asException()));
         if (call.isConflict()) {
             String why = problem.orElseThrow();
             return Status.ABORTED.withDescription(why).withCause(new CannotAcquireLockException(why));
+        }
+        if (call.isAbortedByCluster()) {
+            return Status.ABORTED.withDescription(problem.orElseThrow());
+        }
+        if (!hasReply) {
+            return status.augmentDescription(problem.orElseThrow());
         }
         return problem.filter(why -> status.isOk()).map(Status.ABORTED::withDescription).orElse(status);
     }

@@ -1,6 +1,7 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
+import dev.verdict.jta.OutgoingCall.Reply;
 import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.FilterChain;
@@ -54,6 +55,9 @@ final class JoinFilter extends OncePerRequestFilter {
             // A client that follows it would see only the votes of its second request.
             if (REDIRECTS.contains(held.getStatus())) {
                 call.setRollbackOnly("a request in a transaction cannot be redirected");
+            }
+            if (Reply.ofHttp(held.getStatus()) == Reply.FAILURE) {
+                call.setRollbackOnly("the request ended with the status " + held.getStatus());
             }
         } catch (Exception | Error error) {
             call.setRollbackOnly("the request failed with " + error.getClass().getName());

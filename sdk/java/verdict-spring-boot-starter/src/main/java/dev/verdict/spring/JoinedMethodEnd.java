@@ -1,11 +1,13 @@
 package dev.verdict.spring;
 
+import dev.verdict.jta.internal.AfterReply.Need;
 import jakarta.transaction.Status;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.List;
 import org.springframework.transaction.jta.JtaAfterCompletionSynchronization;
+import org.springframework.transaction.support.ResourceHolderSynchronization;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionSynchronizationUtils;
@@ -85,7 +87,9 @@ final class JoinedMethodEnd implements TransactionSynchronization {
             if (hasListeners) {
                 threads.requireWrappersToFollow(registry);
             }
-            listeners.add(
+            // Those of Kafka and RabbitMQ commit their own transactions afterwards.
+            boolean hasResources = callbacks.stream().anyMatch(ResourceHolderSynchronization.class::isInstance);
+            listeners.add(hasListeners || hasResources ? Need.OUTCOME : Need.NOTHING,
                     hasListeners ? threads.prepare(() -> EntityManagersInListeners.runWithNew(jpa, run)) : run);
         } catch (RuntimeException error) {
             // After a timeout, or if they cannot have their tenant later, they hear of the rollback at once.

@@ -2,6 +2,7 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.jta.internal.AfterReply.Need;
 import dev.verdict.spring.internal.Proxies;
 import dev.verdict.spring.internal.caches.CacheRules;
 import java.lang.reflect.Method;
@@ -90,6 +91,7 @@ final class RegionsInCall {
     }
 
     private void repeat(Runnable eviction) {
-        DeferredListeners.of(manager.synchronizationRegistry()).addBeforeListeners(status -> eviction.run());
+        DeferredListeners.of(manager.synchronizationRegistry())
+                .addBeforeListeners(() -> Need.BRANCHES, status -> eviction.run());
     }
 }

@@ -48,7 +48,7 @@ import org.springframework.util.ClassUtils;
     "org.springframework.boot.transaction.jta.autoconfigure.JtaAutoConfiguration"})
 @ConditionalOnProperty(name = "spring.jta.enabled", matchIfMissing = true)
 @EnableConfigurationProperties(VerdictProperties.class)
-@Import({Boot3Health.class, Boot4Health.class, Metrics.class, Services.class})
+@Import({Boot3Health.class, Boot4Health.class, ListedClients.class, Metrics.class, Services.class})
 public class VerdictAutoConfiguration {
     private static final List<String> CUSTOMIZERS = List.of(
             "org.springframework.boot.autoconfigure.transaction.TransactionManagerCustomizers",

@@ -1,9 +1,11 @@
 package dev.verdict.spring;
 
+import dev.verdict.jta.OutgoingCall.Reply;
 import dev.verdict.jta.VerdictTransactionManager;
 import io.grpc.ClientInterceptor;
 import io.grpc.Metadata;
 import io.grpc.ServerInterceptor;
+import io.grpc.Status;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
@@ -32,6 +34,16 @@ public final class VerdictGrpc {
         Calls.requireStartersManager(beans.getBeanProvider(JtaTransactionManager.class));
         DeferredCaches.requireChoice(beans);
         return new GrpcCallee(manager);
+    }
+
+    static Reply judge(Status status) {
+        return switch (status.getCode()) {
+            case OK -> Reply.SUCCESS;
+            case CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, ABORTED, UNIMPLEMENTED, INTERNAL,
+                    UNAVAILABLE, DATA_LOSS -> Reply.FAILURE;
+            case INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, FAILED_PRECONDITION, OUT_OF_RANGE,
+                    UNAUTHENTICATED -> Reply.ERROR;
+        };
     }
 
     static Metadata.Key<String> key(String name) {

@@ -6,7 +6,6 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import org.springframework.boot.context.properties.ConfigurationProperties;
-import org.springframework.boot.context.properties.bind.ConstructorBinding;
 import org.springframework.boot.context.properties.bind.DefaultValue;
 import org.springframework.transaction.annotation.Isolation;
 
@@ -29,6 +28,7 @@ import org.springframework.transaction.annotation.Isolation;
  * @param localTransactionManagers Names of transaction manager beans that are meant to be used instead of Verdict's.
  * @param startTimeout How long each step of the start waits for the cluster. Defaults to 60s. Not used with cluster-id.
  * @param testMode Whether to run without a cluster, and so without recovery. Only for tests.
+ * @param services Services whose HTTP calls join the thread's transaction: hosts, host:port, or names of Feign clients.
  * @param joinHttpCalls Whether an HTTP request with a transaction context works in the transaction of its caller.
  * @param compatibility Whether the application was written for JTA. Defaults to plain with
  *     verdict-plain-spring-boot-starter, and otherwise to jta.
@@ -57,6 +57,7 @@ public record VerdictProperties(
         @DefaultValue List<String> localTransactionManagers,
         Duration startTimeout,
         @DefaultValue("false") boolean testMode,
+        @DefaultValue List<String> services,
         @DefaultValue("false") boolean joinHttpCalls,
         Compatibility compatibility,
         Boolean deferCaches,
@@ -65,58 +66,19 @@ public record VerdictProperties(
         @DefaultValue("true") boolean nameBranches,
         @DefaultValue("false") boolean insecure,
         @DefaultValue("false") boolean allowDsTransactional) {
-    /** With all properties. */
-    @ConstructorBinding
+    /** The plain starter changes the default of {@code compatibility}. */
     public VerdictProperties {
         if (compatibility == null
                 && VerdictProperties.class.getClassLoader().getResource("META-INF/verdict-plain") != null) {
             compatibility = Compatibility.PLAIN;
         }
-    }
-
-    /** With a protected token, and without DSTransactional. */
-    public VerdictProperties(List<String> nodes, String clusterId, String token, Path tokenFile, Tls tls,
-            Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
-            Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms,
-            List<String> nonTransactionalDataSources, List<String> localTransactionManagers, Duration startTimeout,
-            boolean testMode, boolean joinHttpCalls, Compatibility compatibility, Boolean deferCaches,
-            List<String> expiringCaches, Boolean routeEachStatement, boolean nameBranches) {
-        this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly,
-                datasource, datasources, jms, nonTransactionalDataSources, localTransactionManagers, startTimeout,
-                testMode, joinHttpCalls, compatibility, deferCaches, expiringCaches, routeEachStatement, nameBranches,
-                false, false);
-    }
-
-    /** With named branches. */
-    public VerdictProperties(List<String> nodes, String clusterId, String token, Path tokenFile, Tls tls,
-            Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
-            Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms,
-            List<String> nonTransactionalDataSources, List<String> localTransactionManagers, Duration startTimeout,
-            boolean testMode, boolean joinHttpCalls, Compatibility compatibility, Boolean deferCaches,
-            List<String> expiringCaches, Boolean routeEachStatement) {
-        this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly,
-                datasource, datasources, jms, nonTransactionalDataSources, localTransactionManagers, startTimeout,
-                testMode, joinHttpCalls, compatibility, deferCaches, expiringCaches, routeEachStatement, true);
-    }
-
-    /** With one database of a router for each transaction. */
-    public VerdictProperties(List<String> nodes, String clusterId, String token, Path tokenFile, Tls tls,
-            Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
-            Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms,
-            List<String> nonTransactionalDataSources, List<String> localTransactionManagers, Duration startTimeout,
-            boolean testMode, boolean joinHttpCalls, Compatibility compatibility, Boolean deferCaches,
-            List<String> expiringCaches) {
-        this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly,
-                datasource, datasources, jms, nonTransactionalDataSources, localTransactionManagers, startTimeout,
-                testMode, joinHttpCalls, compatibility, deferCaches, expiringCaches, null);
-    }
-
-    /** With every data source in transactions. */
-    public VerdictProperties(List<String> nodes, String clusterId, String token, Path tokenFile, Tls tls,
-            Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
-            Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms) {
-        this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly, datasource,
-                datasources, jms, List.of(), List.of(), null, false, false, null, null, List.of());
+        // Such an entry would match no call, and the service would commit by itself.
+        for (String service : services) {
+            if (service.isBlank() || service.contains("/") || service.contains("*")) {
+                throw new IllegalArgumentException("verdict.services has \"" + service + "\": write a host, host:port "
+                        + "or the name of a Feign client, without a scheme, a path or a wildcard");
+            }
+        }
     }
 
     static <T> T require(T value, String property, String meaning) {
@@ -132,6 +94,14 @@ public record VerdictProperties(
 
     boolean routesEachStatement() {
         return Boolean.TRUE.equals(routeEachStatement);
+    }
+
+    /** Takes a name, or a host with or without its port. */
+    boolean listsService(String service) {
+        String host = service.replaceFirst(":\\d+$", "");
+        // A URL may leave its port out.
+        List<String> forms = host.equals(service) ? List.of(host, host + ":80", host + ":443") : List.of(host, service);
+        return services.stream().anyMatch(each -> forms.stream().anyMatch(each::equalsIgnoreCase));
     }
 
     boolean defersCaches() {
@@ -172,15 +142,6 @@ public record VerdictProperties(
             @DefaultValue("30s") Duration acquisitionTimeout,
             @DefaultValue("30m") Duration maxLifetime,
             @DefaultValue("default") Isolation isolation) {
-        /** With all properties. */
-        @ConstructorBinding
-        public Pool {
-        }
-
-        /** With the driver's isolation level. */
-        public Pool(int minSize, int maxSize, Duration acquisitionTimeout, Duration maxLifetime) {
-            this(minSize, maxSize, acquisitionTimeout, maxLifetime, Isolation.DEFAULT);
-        }
     }
 
     /**
@@ -196,15 +157,6 @@ public record VerdictProperties(
             @DefaultValue("") String identity,
             @DefaultValue Pool pool,
             @DefaultValue("false") boolean guardCommit) {
-        /** With all properties. */
-        @ConstructorBinding
-        public Datasource {
-        }
-
-        /** Without the guard. */
-        public Datasource(String resource, String identity, Pool pool) {
-            this(resource, identity, pool, false);
-        }
     }
 
     /**
@@ -230,17 +182,6 @@ public record VerdictProperties(
             @DefaultValue("") String identity,
             @DefaultValue Pool pool,
             @DefaultValue("false") boolean guardCommit) {
-        /** With all properties. */
-        @ConstructorBinding
-        public FurtherDatasource {
-        }
-
-        /** Without the guard. */
-        public FurtherDatasource(String resource, String url, String username, String password,
-                String xaDataSourceClassName, Map<String, String> xaProperties, String identity, Pool pool) {
-            this(resource, url, username, password, xaDataSourceClassName, xaProperties, identity, pool, false);
-        }
-
         /** Without the secrets. */
         @Override
         public String toString() {

@@ -2,7 +2,6 @@ package dev.verdict.clinic.boot4;
 
 import dev.verdict.jta.RecoveryConnection;
 import dev.verdict.jta.VerdictTransactionManager;
-import dev.verdict.spring.VerdictHttp;
 import java.io.IOException;
 import java.lang.reflect.Proxy;
 import java.util.Map;
@@ -33,8 +32,8 @@ public class Recipe {
     }
 
     @Bean
-    RestClient shop(VerdictHttp verdict, @Value("${shop.url}") String url) {
-        return RestClient.builder().baseUrl(url).requestInterceptor(verdict.interceptor()).build();
+    RestClient shop(@Value("${shop.url}") String url) {
+        return RestClient.builder().baseUrl(url).build();
     }
 
     @RestController

@@ -80,7 +80,7 @@ class FeignTest extends ServicesBase {
         try (Warnings warnings = new Warnings()) {
             assertThrows(IllegalTransactionStateException.class,
                     () -> connect(VerdictFeign.capability(bank.manager)).credit(account));
-            warnings.assertHas("disable-thread-pool");
+            warnings.assertHas("in a thread without a transaction");
         }
         connect(VerdictFeign.optionalCapability(bank.manager)).credit(account);
         assertEquals(105, shopData.balance(account));

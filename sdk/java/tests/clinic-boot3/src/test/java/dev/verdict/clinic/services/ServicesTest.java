@@ -18,7 +18,6 @@ import io.grpc.ManagedChannelBuilder;
 import io.grpc.stub.ClientCalls;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.transaction.RollbackException;
-import java.io.IOException;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
@@ -307,20 +306,6 @@ class ServicesTest extends ServicesBase {
     }
 
     @Test
-    void onlyOneCopyOfARepeatedRequestCommits() throws Exception {
-        shopData.sql("CREATE TABLE copy (id serial)");
-        pay(() -> callThrough((request, body, next) -> {
-            try (var lost = next.execute(request, body)) {
-                assertEquals(200, lost.getStatusCode().value());
-            }
-            return next.execute(request, body);
-        }, () -> shop.context.getBean(JdbcTemplate.class).update("INSERT INTO copy VALUES ()")));
-        credit();
-        assertMoved(5);
-        assertEquals(List.of("2"), shopData.sql("SELECT id FROM copy"));
-    }
-
-    @Test
     void aServiceWithoutThePropertyRefusesBeforeAnyWork() throws Exception {
         String[] settings = Stream.of(arguments("shop", "--server.port=0", "--spring.main.lazy-initialization=true"))
                 .filter(each -> !each.contains("join-http-calls")).toArray(String[]::new);
@@ -501,20 +486,6 @@ class ServicesTest extends ServicesBase {
     }
 
     @Test
-    void aLostReplyOrHeaderDoomsTheCaller() throws Exception {
-        assertDoomed("no reply", () -> callThrough((request, body, next) -> {
-            try (var lost = next.execute(request, body)) {
-                throw new IOException("lost " + lost.getStatusCode());
-            }
-        }, this::credit));
-        assertDoomed("lacks verdict-votes", () -> callThrough((request, body, next) -> {
-            var response = next.execute(request, body);
-            response.getHeaders().remove("verdict-votes");
-            return response;
-        }, this::credit));
-    }
-
-    @Test
     void anErrorStatusAloneLeavesTheDecisionToTheCaller() throws Exception {
         pay(() -> assertEquals(404, assertThrows(HttpStatusCodeException.class, () -> bank.call("http", shop, () -> {
             credit();
@@ -557,7 +528,7 @@ class ServicesTest extends ServicesBase {
 
     @ParameterizedTest
     @CsvSource({"0, verdict-branch is not, false", "1, verdict-caller is missing, true"})
-    void badHeadersAndOtherSdksAreRefused(String branch, String reason, boolean isAborted) throws Exception {
+    void badHeadersAreRefused(String branch, String reason, boolean isAborted) throws Exception {
         UUID xid = Xids.next();
         var error = assertThrows(HttpStatusCodeException.class, () -> callThrough((request, body, next) -> {
             request.getHeaders().setAll(Map.of("verdict-xid", xid.toString(), "verdict-branch", branch));

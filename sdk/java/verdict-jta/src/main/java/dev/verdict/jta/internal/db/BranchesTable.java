@@ -1,13 +1,18 @@
 package dev.verdict.jta.internal.db;
 
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.concurrent.atomic.AtomicBoolean;
 import javax.sql.XAConnection;
 import javax.sql.XADataSource;
 
 /** The table verdict_branches of MariaDB and MySQL. Only a branch that is prepared needs it. */
 public final class BranchesTable {
+    private static final Logger LOG = System.getLogger(BranchesTable.class.getName());
+
     @FunctionalInterface
     private interface Condition {
         boolean holds(DatabaseChecks checks) throws SQLException;
@@ -15,7 +20,9 @@ public final class BranchesTable {
 
     private final String resource;
     private final XADataSource source;
+    private final AtomicBoolean hasWarned = new AtomicBoolean();
     private volatile boolean isCreated;
+    private volatile boolean mayUpdate;
 
     public BranchesTable(String resource, XADataSource source) {
         this.resource = resource;
@@ -35,6 +42,15 @@ public final class BranchesTable {
         return isCreated;
     }
 
+    /** Whether a called service may take its session out of a row. Call it once the table is created. */
+    public boolean mayUpdate() {
+        if (!mayUpdate && !hasWarned.getAndSet(true)) {
+            LOG.log(Level.WARNING, resource + ": writing calls keep their connections until the outcome. To free "
+                    + "them, grant UPDATE (connection_id) on verdict_branches to the application's user, and restart");
+        }
+        return mayUpdate;
+    }
+
     public void createIfMissing() throws SQLException {
         if (!isCreated) {
             createIf(checks -> true);
@@ -48,6 +64,7 @@ public final class BranchesTable {
             DatabaseChecks checks = new DatabaseChecks(resource, statement);
             if (condition.holds(checks)) {
                 checks.createTable();
+                mayUpdate = checks.mayUpdateTable();
                 isCreated = true;
             }
         } finally {

@@ -12,6 +12,8 @@ import java.util.function.Predicate;
 /** Refuses a database that cannot prepare, or can lose what it has prepared. */
 public final class DatabaseChecks {
     private static final int NO_SUCH_TABLE = 1146;
+    /** For a table, and for a column. */
+    private static final List<Integer> DENIED = List.of(1142, 1143);
     private static final String POSTGRES_SETTINGS = """
             SELECT name, setting FROM pg_settings WHERE name IN ('server_version_num', 'max_prepared_transactions',
                 'max_connections', 'fsync', 'full_page_writes', 'synchronous_commit')
@@ -92,6 +94,19 @@ public final class DatabaseChecks {
         } catch (SQLException error) {
             throw new SQLException(resource + ": the table verdict_branches cannot be used (" + error.getMessage()
                     + "). Have an administrator grant SELECT and INSERT on it, after:\n" + CREATE_TABLE, error);
+        }
+    }
+
+    boolean mayUpdateTable() throws SQLException {
+        try {
+            // With sql_safe_updates, the statement needs a limit.
+            statement.execute("UPDATE verdict_branches SET connection_id = 0 WHERE FALSE LIMIT 1");
+            return true;
+        } catch (SQLException error) {
+            if (!DENIED.contains(error.getErrorCode())) {
+                throw error;
+            }
+            return false;
         }
     }
 

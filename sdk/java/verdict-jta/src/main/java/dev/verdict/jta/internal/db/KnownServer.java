@@ -18,8 +18,8 @@ public record KnownServer(String startedAt, String identity, String startedMs) {
     private static final String WRONG_ASSUMPTION = "harmless: verdict checks this branch again";
 
     /** Statements whose only value is the payload of the branch. They fail unless the assumptions hold. */
-    public String selectEvidence(boolean hasPosition) {
-        String position = hasPosition && startedMs != null
+    public String selectEvidence() {
+        String position = startedMs != null
                 ? ", '+', pg_current_wal_insert_lsn() - '0/0', '-" + startedMs + "'" : "";
         return "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
                 + "AND pg_postmaster_start_time() = '" + startedAt + "' "

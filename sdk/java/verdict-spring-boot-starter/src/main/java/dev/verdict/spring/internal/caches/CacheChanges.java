@@ -1,5 +1,6 @@
 package dev.verdict.spring.internal.caches;
 
+import dev.verdict.jta.internal.AfterReply.Need;
 import jakarta.transaction.Status;
 import java.lang.System.Logger;
 import java.util.ArrayList;
@@ -190,6 +191,14 @@ public final class CacheChanges {
         if (id.isOf(cleared)) {
             changes.replaceAll((key, change) -> Change.REMOVAL);
         }
+    }
+
+    /** The leader's commit would show the rows, and free their locks, while the cache still has old entries. */
+    public Need need() {
+        if (!changes.isEmpty() || !clears.isEmpty()) {
+            return Need.BRANCHES;
+        }
+        return stored.isEmpty() ? Need.NOTHING : Need.OUTCOME;
     }
 
     public void setOutcome(int status) {

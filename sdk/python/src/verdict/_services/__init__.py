@@ -1,0 +1,1 @@
+"""Adapters of HTTP and gRPC for calls between services."""

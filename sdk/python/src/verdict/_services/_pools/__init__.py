@@ -1,0 +1,1 @@
+"""Engines and pools that join the current transaction at their first use."""

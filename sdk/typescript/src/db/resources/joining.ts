@@ -1,0 +1,130 @@
+/** Pools that join the current transaction at their first use, and are the plain ones outside of a transaction. */
+
+import { AsyncResource } from "node:async_hooks";
+import { EventEmitter } from "node:events";
+import type { Client } from "../../client/client.js";
+import { hasMethod } from "../../core/shapes.js";
+import { type DriverConnection, type Guard, guardOf } from "../../guards/guard.js";
+import { currentTransaction, outsideTransaction } from "../../services/context.js";
+import { findTransaction } from "../../services/incoming.js";
+import type { LocalBranch, Transaction } from "../../transaction/transaction.js";
+
+type Method = (...values: unknown[]) => unknown;
+type Callback = (error: unknown, ...results: unknown[]) => void;
+
+export type Session = LocalBranch & { connection: object };
+
+/** Lends the connection of the current transaction's branch. Call it only within a transaction. */
+export type Borrow = () => Promise<DriverConnection & { release(): void }>;
+
+/** `owner` stands for the pool. `begin` opens a session of it. */
+export function borrowing(
+  client: Client, resource: string, owner: object, begin: (transaction: Transaction, number: number) => Promise<Session>,
+): Borrow {
+  return async () => {
+    const transaction = findTransaction(client)!;
+    const session = await transaction.sessions.share(owner, () => transaction.beginLocal(resource, async (number) => {
+      await transaction.checkCluster(client);
+      return begin(transaction, number);
+    }));
+    return guardOf(session.connection)!.lend() as Awaited<ReturnType<Borrow>>;
+  };
+}
+
+/** The pool with other methods within a transaction. `members` replace the pool's at all times. */
+function overlay<Pool extends object>(pool: Pool, joined: Record<string, Method>, members: Record<string, () => unknown> = {}): Pool {
+  return new Proxy(pool, {
+    get(target, name) {
+      if (Object.hasOwn(members, name)) return members[name as string]!();
+      const member: unknown = Reflect.get(target, name);
+      if (typeof member !== "function" || name === "constructor") return member;
+      if (!Object.hasOwn(joined, name)) {
+        return function (this: unknown, ...values: unknown[]) {
+          const result: unknown = member.apply(target, values);
+          // As in `pool.on("error", …)`, whose result must join too.
+          return result === target ? this : result;
+        };
+      }
+      return (...values: unknown[]) => {
+        if (currentTransaction()) return joined[name as string]!(...values);
+        // A pool calls back in the context of the code that has freed the connection, which may be in a transaction.
+        return member.apply(target, values.map((value) => (typeof value === "function" ? AsyncResource.bind(value as Method) : value)));
+      };
+    },
+  });
+}
+
+/** Gives a function with a promise the form with a callback too. `results` are the callback's arguments after the error. */
+function orCallback<T>(work: (...values: unknown[]) => Promise<T>, results: (value: T) => unknown[]): Method {
+  return (...values) => {
+    if (typeof values.at(-1) !== "function") return work(...values);
+    const callback = values.pop() as Callback;
+    return void work(...values).then((value) => callback(null, ...results(value)), callback);
+  };
+}
+
+function runOnce(borrow: Borrow, method: string): (...values: unknown[]) => Promise<unknown> {
+  return async (...values) => {
+    const connection = await borrow();
+    try {
+      return await (connection[method] as Method)(...values);
+    } finally {
+      connection.release();
+    }
+  };
+}
+
+export function joiningPostgresPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
+  return overlay(pool, {
+    query: orCallback(runOnce(borrow, "query"), (result) => [result]),
+    connect: orCallback(borrow, (connection) => [connection, connection.release]),
+  });
+}
+
+/** Takes a pool of `mysql2` in either form, or of `mariadb`. */
+export function joiningMysqlPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
+  if (hasMethod(pool, "promise")) return joiningCallbackPool(pool, borrow);
+  const { pool: core } = pool as { pool?: object };
+  const [query, execute, batch] = ["query", "execute", "batch"].map((method) => runOnce(borrow, method)) as [Method, Method, Method];
+  const releaseConnection: Method = (connection) => (connection as { release(): void }).release();
+  const joined = { query, execute, batch, importFile: runOnce(borrow, "importFile"), getConnection: borrow, releaseConnection };
+  return overlay(pool, joined, { pool: () => core && joiningCallbackPool(core, borrow) });
+}
+
+function joiningCallbackPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
+  const send = (method: string): Method => (...values) => {
+    if (typeof values.at(-1) !== "function") throw new TypeError("within a transaction, take a connection of the pool for a stream");
+    return orCallback(runOnce(borrow, method), (results) => results as unknown[])(...values);
+  };
+  const joined: Record<string, Method> = {
+    query: send("query"),
+    execute: send("execute"),
+    getConnection: orCallback(borrow, (connection) => [withCallbacks(guardOf(connection)!, connection)]),
+    releaseConnection: (connection) => (connection as { release(): void }).release(),
+  };
+  return overlay(pool, joined, { promise: () => () => joiningMysqlPool((pool as { promise(): object }).promise(), borrow) });
+}
+
+/** A guarded connection of `mysql2/promise` in the form of plain `mysql2`. */
+export function withCallbacks(guard: Guard<object>, guarded: object = guard.connection): object {
+  const connection = guarded as DriverConnection & { execute: DriverConnection["query"] };
+  const send = (method: "query" | "execute") => (...values: unknown[]) => {
+    if (typeof values.at(-1) !== "function") {
+      guard.admitStream(values[0]);
+      return (connection.connection as typeof connection)[method](...values);
+    }
+    connection[method](...values);
+    return new EventEmitter();
+  };
+  const { escape, escapeId, format, beginTransaction, commit, rollback, release, destroy } = connection;
+  // The session listens for errors, so this emitter has none.
+  return Object.assign(new EventEmitter(), {
+    connection, query: send("query"), execute: send("execute"), promise: () => connection,
+    escape, escapeId, format, beginTransaction, commit, rollback, release, destroy,
+  });
+}
+
+/** Takes connections as code outside of a transaction does. A new connection would otherwise keep that context for its callbacks. */
+export function plainly<T>(connect: () => T): () => T {
+  return () => outsideTransaction(connect);
+}

@@ -1,0 +1,64 @@
+/**
+ * The users of one branch's connection. Each has taken it from a pool, and believes that it has a connection of its own.
+ *
+ * Their transactions are savepoints on one connection, where a rollback undoes all that came after its BEGIN. So they take turns.
+ */
+
+import type { Control } from "./statements.js";
+
+const MAX_WAIT_MS = 3000;
+
+export class Borrowers {
+  /** The one with an open transaction. */
+  #owner: object | undefined;
+  /** Whether another one has sent a statement during that transaction. */
+  #isShared = false;
+  /** For each whose BEGIN waits. */
+  readonly #waiting = new Map<object, { turn: Promise<void>; start(): void }>();
+
+  /** `fail` aborts the branch, and throws. */
+  constructor(private readonly fail: (fault: string) => never, private readonly veto: (fault: string) => void) {}
+
+  isInTransaction(borrower: object): boolean {
+    return this.#owner === borrower;
+  }
+
+  /** What a statement has to wait for, if anything. Those of one borrower keep their order. */
+  findTurn(borrower: object, control: Control | undefined): Promise<void> | undefined {
+    const earlier = this.#waiting.get(borrower);
+    if (earlier || control !== "begin") return earlier?.turn;
+    this.#owner ??= borrower;
+    if (this.#owner === borrower) return undefined;
+    let start!: () => void;
+    const turn = new Promise<boolean>((resolve) => {
+      const timer = setTimeout(resolve, MAX_WAIT_MS, false);
+      start = () => {
+        clearTimeout(timer);
+        resolve(true);
+      };
+    }).then((hasTurn) => {
+      this.#waiting.delete(borrower);
+      if (!hasTurn) this.fail("a transaction of the pool has waited for another, which shares its connection: nest it through that one");
+    });
+    this.#waiting.set(borrower, { turn, start });
+    return turn;
+  }
+
+  /** Called right before a statement is sent. */
+  admit(borrower: object, control: Control | undefined): void {
+    if (!this.#owner) return;
+    if (this.#owner !== borrower) {
+      if (control) this.fail("COMMIT or ROLLBACK without BEGIN would end the transaction of another connection of the pool");
+      this.#isShared = true;
+    } else if (control === "rollback" && this.#isShared) {
+      this.veto("a rollback has undone a statement that ran beside its transaction: run that within the transaction, or before it");
+    }
+  }
+
+  /** The open transaction has ended. */
+  passTurn(): void {
+    const [next] = [...this.#waiting].filter(([borrower]) => borrower !== this.#owner);
+    [this.#owner, this.#isShared] = [next?.[0], false];
+    next?.[1].start();
+  }
+}
