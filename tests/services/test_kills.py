@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from gateway import Gateway
 from shop import LANGUAGES, Shop, after, call, new_tag, wait_for, write
 
-KILLS = 200 if "VERDICT_TEST_FULL" in os.environ else 12
+KILLS = 200
 CLIENTS = 4
 SEED = int(os.environ.get("SEED") or random.SystemRandom().randrange(10**9))
 

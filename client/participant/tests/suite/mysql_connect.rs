@@ -137,8 +137,13 @@ async fn on_mysql_a_hung_session_is_killed_only_if_it_holds_its_branch() {
         let row = format!("INSERT INTO verdict_branches (gtrid, bqual, connection_id) VALUES ({key}, CONNECTION_ID())");
         hung.query_drop(format!("XA START {xa}; {row}; XA END {xa}; XA PREPARE {xa}")).await.unwrap();
         let finish = async {
-            // The server may list XA PREPARE as running for a moment after its reply.
-            while !matches!(database.finish(name, Outcome::Committed, &[]).await, Ok(Finished::Done)) {
+            loop {
+                match database.finish(name, Outcome::Committed, &[]).await {
+                    Ok(Finished::Done) => break,
+                    Ok(finished) => assert_eq!(finished, Finished::HeldBySession),
+                    // The server may list XA PREPARE as running for a moment after its reply.
+                    Err(error) => assert!(error.to_string().contains("a session is preparing or ending it"), "{error}"),
+                }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };

@@ -201,12 +201,15 @@ async fn its_data_stays_while_a_branch_is_prepared() {
     let verdict = Verdict::new(Options::new([format!("127.0.0.1:{}", dev.port)])).unwrap();
     let transaction = verdict.begin(Duration::from_secs(60)).await.unwrap();
     // A follower may not have applied the first entries yet.
-    let cluster = loop {
-        match verdict.cluster_status().await.unwrap().cluster {
-            Some(cluster) => break hex::encode(cluster.0),
-            None => tokio::time::sleep(Duration::from_millis(20)).await,
+    let cluster = async {
+        loop {
+            match verdict.cluster_status().await.unwrap().cluster {
+                Some(cluster) => break hex::encode(cluster.0),
+                None => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
         }
     };
+    let cluster = tokio::time::timeout(Duration::from_secs(60), cluster).await.expect("a node knows the cluster's id");
     let prepare = format!("BEGIN; PREPARE TRANSACTION 'verdict:{cluster}:{}:1'", transaction.xid());
     server.superuser("postgres").await.batch_execute(&prepare).await.unwrap();
     assert_eq!(dev.interrupt(), Some(0));
