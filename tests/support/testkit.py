@@ -18,8 +18,8 @@ from urllib.parse import urlsplit
 ROOT = Path(__file__).resolve().parents[2]
 _has_binary = len(sys.argv) > 1 and Path(sys.argv[1]).exists()
 BINARY = Path(sys.argv.pop(1)).resolve() if _has_binary else ROOT / "target/debug/verdict"
-# Below the ports that systems use for outgoing connections.
-BLOCKS = range(10_000, 32_000, 16)
+# Below the ports that systems use for outgoing connections, and above 10080, which browsers and `fetch` refuse.
+BLOCKS = range(10_096, 32_000, 16)
 
 Value = TypeVar("Value")
 

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 
 /// Below the ports that systems use for outgoing connections: one of those could take the port of a process that
-/// restarts.
-pub const PORTS: Range<u64> = 10_000..32_000;
+/// restarts. Above 10080, which browsers and `fetch` refuse.
+pub const PORTS: Range<u64> = 10_096..32_000;
 
 /// Ports in a block.
 const BLOCK: u16 = 16;

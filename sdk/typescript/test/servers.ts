@@ -53,7 +53,7 @@ const PORT_BLOCK = 16;
 
 /** Test files run side by side. Each reserves blocks of ports, as tests/support/testkit.py describes. */
 export async function firstFreePort(count: number): Promise<number> {
-  for (let first = 10_000 + (process.pid % 1000) * PORT_BLOCK; first < 32_000; first += PORT_BLOCK) {
+  for (let first = 10_096 + (process.pid % 1000) * PORT_BLOCK; first < 32_000; first += PORT_BLOCK) {
     if (!(await reserve(first))) continue;
     const free = await Promise.all(Array.from({ length: count }, (_, offset) => isFree(first + offset)));
     if (!free.includes(false)) return first;
