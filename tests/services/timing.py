@@ -9,8 +9,9 @@ import time
 
 from shop import LANGUAGES, Shop, call, write
 
-WARM_UP = 2000
-ROUNDS = 500
+# Java and Node compile their code while they run.
+WARM_UP_SECONDS = 10
+ROUNDS = 300
 
 
 def measure(caller, service):
@@ -30,13 +31,16 @@ def measure(caller, service):
         "bare": lambda: run(remote),
         "both": lambda: commit(row, remote),
     }
+    warm_at = time.monotonic() + WARM_UP_SECONDS
+    while time.monotonic() < warm_at:
+        works["both"]()
     times = {name: [] for name in works}
-    for _ in range(WARM_UP + ROUNDS):
+    for _ in range(ROUNDS):
         for name, work in works.items():
             began = time.perf_counter()
             work()
             times[name].append(1000 * (time.perf_counter() - began))
-    medians = {name: statistics.median(each[WARM_UP:]) for name, each in times.items()}
+    medians = {name: statistics.median(each) for name, each in times.items()}
     return {name: median - medians["idle"] for name, median in medians.items()}
 
 
