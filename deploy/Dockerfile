@@ -1,6 +1,6 @@
 # From the top of the repository: docker build -f deploy/Dockerfile -t verdict .
 # No test builds this image: see docs/install.md.
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3 pkg-config libssl-dev zlib1g-dev
 WORKDIR /src
 COPY . .

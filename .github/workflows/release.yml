@@ -22,7 +22,7 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       # The packages need a glibc that is no older than this system's.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     timeout-minutes: 120
     steps:
@@ -60,7 +60,7 @@ jobs:
 
   sdks:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
@@ -79,7 +79,6 @@ jobs:
       # In the layout of a Maven repository, because a jar without its POM does not name its dependencies.
       - name: Java
         run: |
-          DEBIAN_FRONTEND=noninteractive apt-get install -y -qq default-jdk-headless maven
           mvn --batch-mode --no-transfer-progress --strict-checksums --file sdk/java install -Prelease
           tar -czf "target/sdks/verdict-java-$GITHUB_REF_NAME.tar.gz" -C ~/.m2/repository \
             dev/verdict/verdict-{parent,client,jta,spring-boot-starter,plain-spring-boot-starter,testing}

@@ -53,7 +53,7 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       # .ci/setup installs Debian's packages. The runner's Ubuntu has a MySQL that conflicts with MariaDB.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests make namespaces and mounts, and trace processes. PostgreSQL and Chromium use shared memory.
       options: --init --privileged --shm-size=2g
     timeout-minutes: 360

@@ -21,7 +21,7 @@ def await_commit(client: Process) -> int:
     try:
         print(file=client.child.stdin, flush=True)
         return int(client.child.stdout.readline())
-    except (BrokenPipeError, ValueError):
+    except BrokenPipeError, ValueError:
         raise Failure(client.describe("has stopped committing")) from None
 
 
@@ -38,9 +38,7 @@ def main() -> None:
     waits_ms = []
     with new_processes() as processes:
         cluster = servers.Verdict(processes, arguments.verdict, RESOURCES)
-        client = processes.start(
-            "client", [install.NODE, install.DRIVERS / "failover.ts", cluster.addresses], pipes=True
-        )
+        client = processes.start("client", ["node", install.DRIVERS / "failover.ts", cluster.addresses], pipes=True)
         await_commit(client)
         for number in range(1, arguments.kills + 1):
             # The client avoids a node for a second after it failed. Chance spreads the kills between two heartbeats.

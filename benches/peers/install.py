@@ -18,9 +18,8 @@ DRIVERS = HERE / "node"
 JAVA = ROOT / "sdk/java"
 JAVA_DRIVERS = HERE / "java/target"
 
-VERSIONS = {"etcd": "3.7.4", "Restate": "1.8.1", "DTM": "1.19.0", "Seata": "2.0.0", "Node": "22.22.3"}
+VERSIONS = {"etcd": "3.7.4", "Restate": "1.8.1", "DTM": "1.19.0", "Seata": "2.0.0"}
 
-NODE = PEERS / "node/bin/node"
 PYTHON = PEERS / "python/bin/python"
 ETCD = PEERS / "etcd/etcd"
 ETCD_LOAD = PEERS / "etcd-load"
@@ -45,7 +44,7 @@ def run(command: Command, folder: Path, **env: str) -> None:
 
 
 def npm(folder: Path, *arguments: str) -> None:
-    run(["npm", *arguments], folder, PATH=f"{NODE.parent}:{os.environ['PATH']}")
+    run(["npm", *arguments], folder)
 
 
 def is_installed(folder: Path, version: str) -> bool:
@@ -63,22 +62,7 @@ def installing(folder: Path, version: str) -> Iterator[Path]:
     (folder / ".peers").write_text(version)
 
 
-def install_node() -> None:
-    # Conda's programs cannot be moved.
-    version = f"{VERSIONS['Node']} in {PEERS}"
-    if is_installed(PEERS / "node", version):
-        return
-    conda = next(filter(shutil.which, ["micromamba", "mamba", "conda"]), None)
-    if not conda:
-        raise Failure("Node 22 comes from conda-forge: install micromamba, mamba or conda")
-    with installing(PEERS / "node", version) as folder:
-        folder.rmdir()
-        channel = ["--override-channels", "-c", "conda-forge"]
-        run([conda, "create", "-qy", *channel, "-p", folder, f"nodejs={VERSIONS['Node']}"], PEERS)
-
-
 def install_node_drivers() -> None:
-    install_node()
     lock = (DRIVERS / "package-lock.json").read_text()
     if not is_installed(DRIVERS / "node_modules", lock):
         with installing(DRIVERS / "node_modules", lock) as folder:
@@ -126,7 +110,6 @@ def install_etcd() -> None:
 def install_restate() -> None:
     version = VERSIONS["Restate"]
     if not is_installed(PEERS / "restate", version):
-        install_node()
         with installing(PEERS / "restate", version) as folder:
             npm(folder, "install", "--prefix", ".", *NPM_OPTIONS, f"@restatedev/restate-server@{version}")
 

@@ -122,7 +122,7 @@ def prepare_sagas(processes: Processes, load: Load, verdict: Path) -> Command:
     else:
         nodes = servers.Verdict(processes, verdict, SAGA_SERVICES).addresses
     database = ["--postgres", postgres] if writes else []
-    return [install.NODE, install.DRIVERS / "sagas.ts", "--system", load.system, "--nodes", nodes, *database]
+    return ["node", install.DRIVERS / "sagas.ts", "--system", load.system, "--nodes", nodes, *database]
 
 
 def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts: Accounts) -> Command:
@@ -144,7 +144,7 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
                 return start_service(processes, load, [*command, "--nodes", nodes], accounts)
             return [*command, *options]
         case "node":
-            return [install.NODE, install.DRIVERS / "transfers.ts", *options]
+            return ["node", install.DRIVERS / "transfers.ts", *options]
         case "go":
             return [install.PEERS / "transfers-go", *options]
         case "python":

@@ -20,7 +20,7 @@ class Series:
     rounds: list[Sample]
 
     @staticmethod
-    def of(system: str, rounds: list[Sample]) -> "Series":
+    def of(system: str, rounds: list[Sample]) -> Series:
         times = [sample.processor_ms for sample in rounds if sample.processor_ms is not None]
         p99_ms = statistics.median(sample.p99_ms for sample in rounds)
         rate = statistics.median(sample.rate for sample in rounds)

@@ -9,10 +9,10 @@ import os
 import shutil
 import sys
 import tempfile
+import tomllib
 import unittest
 from pathlib import Path
 
-import tomllib
 from common import GIVEN, ROOT, run
 
 PYTHON_COMMITS = """

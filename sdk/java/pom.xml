@@ -26,7 +26,7 @@
   </modules>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <!-- The tests need servers and further modules, which the profile `tests` adds. -->
     <maven.test.skip>true</maven.test.skip>
@@ -36,17 +36,17 @@
     <shared.resources>${project.build.directory}/maven-shared-archive-resources</shared.resources>
     <!-- Each module for users sets the name that Java derives from its jar's file, which programs may already require. -->
     <module.name>verdict.tests</module.name>
-    <checkstyle.version>12.3.1</checkstyle.version>
-    <feign.version>13.6</feign.version>
-    <grpc.version>1.85.1</grpc.version>
-    <gson.version>2.14.0</gson.version>
-    <junit.version>5.14.5</junit.version>
-    <mariadb.version>3.5.11</mariadb.version>
+    <checkstyle.version>14.6.0</checkstyle.version>
+    <feign.version>13.20</feign.version>
+    <grpc.version>1.86.0</grpc.version>
+    <gson.version>2.15.0</gson.version>
+    <junit.version>6.1.3</junit.version>
+    <mariadb.version>4.0.0</mariadb.version>
     <pooled-jms.version>3.2.6</pooled-jms.version>
     <postgresql.version>42.7.15</postgresql.version>
     <!-- The version that gRPC uses. Code from this protoc also runs on Protobuf 4. -->
     <protobuf.version>3.25.9</protobuf.version>
-    <spring-boot4.version>4.2.0</spring-boot4.version>
+    <spring-boot4.version>4.2.1</spring-boot4.version>
   </properties>
 
   <dependencyManagement>
@@ -115,15 +115,15 @@
         </plugin>
         <plugin>
           <artifactId>maven-dependency-plugin</artifactId>
-          <version>3.8.1</version>
+          <version>3.11.0</version>
         </plugin>
         <plugin>
           <artifactId>maven-install-plugin</artifactId>
-          <version>3.1.4</version>
+          <version>3.2.0</version>
         </plugin>
         <plugin>
           <artifactId>maven-jar-plugin</artifactId>
-          <version>3.4.2</version>
+          <version>3.5.1</version>
           <configuration>
             <archive>
               <manifestEntries>
@@ -134,7 +134,7 @@
         </plugin>
         <plugin>
           <artifactId>maven-resources-plugin</artifactId>
-          <version>3.3.1</version>
+          <version>3.5.0</version>
           <executions>
             <!-- A copy, because Checkstyle and IDEs read the whole folder of each resource. -->
             <execution>
@@ -159,7 +159,7 @@
         </plugin>
         <plugin>
           <artifactId>maven-compiler-plugin</artifactId>
-          <version>3.14.1</version>
+          <version>3.16.0</version>
           <configuration>
             <proc>none</proc>
             <compilerArgs>
@@ -170,7 +170,7 @@
         </plugin>
         <plugin>
           <artifactId>maven-surefire-plugin</artifactId>
-          <version>3.5.4</version>
+          <version>3.7.0</version>
           <configuration>
             <!-- H2 runs without its own assertions, as in production. One can fail when it closes a file. -->
             <argLine>-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -da:org.h2...</argLine>
@@ -183,6 +183,27 @@
       </plugins>
     </pluginManagement>
     <plugins>
+      <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <executions>
+          <execution>
+            <goals>
+              <goal>enforce</goal>
+            </goals>
+            <configuration>
+              <rules>
+                <requireJavaVersion>
+                  <version>${maven.compiler.release}</version>
+                </requireJavaVersion>
+                <requireMavenVersion>
+                  <version>3.10</version>
+                </requireMavenVersion>
+              </rules>
+            </configuration>
+          </execution>
+        </executions>
+      </plugin>
       <plugin>
         <artifactId>maven-checkstyle-plugin</artifactId>
         <version>3.6.0</version>
@@ -245,7 +266,7 @@
         <plugins>
           <plugin>
             <artifactId>maven-source-plugin</artifactId>
-            <version>3.3.1</version>
+            <version>3.5.0</version>
             <executions>
               <execution>
                 <goals>
@@ -256,7 +277,7 @@
           </plugin>
           <plugin>
             <artifactId>maven-javadoc-plugin</artifactId>
-            <version>3.11.3</version>
+            <version>3.12.0</version>
             <configuration>
               <excludePackageNames>*.internal:*.internal.*</excludePackageNames>
               <doclint>all,-missing</doclint>

@@ -1,5 +1,5 @@
 /**
- * Copies `dist` as CommonJS, for loaders that cannot require an ES module: Jest, and Node before 20.19 and 22.12. Others get
+ * Copies `dist` as CommonJS, for loaders that cannot require an ES module, such as Jest. Others get
  * the ES modules through the conditions `module` and `module-sync`, so that a program has each class only once.
  */
 

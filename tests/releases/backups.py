@@ -2,7 +2,7 @@
 
 import random
 from base64 import b64decode
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from cluster import LOWEST_SERVED_VERSION, RETIRED
@@ -17,7 +17,7 @@ def restore(cluster: RecordedCluster, node: int, backup: str) -> Any:
     machine, address = cluster.machine, cluster.machine.address(f"node-{node}")
     cluster.configure_joiner(node)
     cluster.addresses = {node: address}
-    stopped_at = datetime.fromtimestamp(OPENED_AT - 1800, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+    stopped_at = datetime.fromtimestamp(OPENED_AT - 1800, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     command = ["restore", backup, f"--config=node-{node}.toml", f"--stopped-at={stopped_at}"]
     return machine.attempt(cluster.binary, *command, env=cluster.node_variables(node))
 

@@ -105,7 +105,7 @@ class Cluster:
             time.sleep(chance.choice([0, 0, 0.005, 0.05]) * chance.random())
             self.kill(node)
 
-    def start_wallet(self, name: str) -> "subprocess.Popen[bytes]":
+    def start_wallet(self, name: str) -> subprocess.Popen[bytes]:
         flags = ["--kind=wallet", f"--resource={name}", f"--database={name}.db", "--listen", self.machine.address(name)]
         return self.machine.serve(name, self.binary, "participant", "run", *flags, env=self.client_variables())
 
@@ -116,7 +116,7 @@ class Cluster:
     def client_variables(self) -> dict[str, str]:
         return {"VERDICT_NODES": ",".join(self.addresses.values()), **self.machine.clock()}
 
-    def attempt(self, *arguments: object) -> "subprocess.CompletedProcess[str]":
+    def attempt(self, *arguments: object) -> subprocess.CompletedProcess[str]:
         return self.machine.attempt(self.binary, *arguments, "--timeout=30s", env=self.client_variables())
 
     def run(self, *arguments: object) -> str:

@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
 import testkit
@@ -21,10 +21,9 @@ ROOT = HERE.parents[1]
 BINARY = testkit.BINARY
 FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
 PATIENCE_SECONDS = 90
-Value = TypeVar("Value")
 
 
-def wait_for(what: str, condition: Callable[[], Value | None], pause: float = 0.05) -> Value:
+def wait_for[Value](what: str, condition: Callable[[], Value | None], pause: float = 0.05) -> Value:
     return testkit.wait_for(what, condition, PATIENCE_SECONDS, pause)
 
 
@@ -71,7 +70,7 @@ class Machine(ExitStack):
 
     def start(
         self, name: str, *command: object, env: Mapping[str, str] | None = None, **options: Any
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         with open(self.folder / f"{name}.log", "ab") as log:
             process = subprocess.Popen(
                 [*map(str, command)], cwd=self.folder, env=self.environment(env), stdout=log, stderr=log, **options
@@ -79,7 +78,7 @@ class Machine(ExitStack):
         self.callback(kill, process)
         return process
 
-    def serve(self, name: str, *command: object, **options: Any) -> "subprocess.Popen[bytes]":
+    def serve(self, name: str, *command: object, **options: Any) -> subprocess.Popen[bytes]:
         """Starts a process, and waits until it listens at the address of this name."""
         process = self.start(name, *command, **options)
         wait_for(f"{name} listens", lambda: process.poll() is not None or testkit.is_listening(self.address(name)))
@@ -92,7 +91,7 @@ class Machine(ExitStack):
 
     def attempt(
         self, *command: object, env: Mapping[str, str] | None = None, **options: Any
-    ) -> "subprocess.CompletedProcess[str]":
+    ) -> subprocess.CompletedProcess[str]:
         options = {"cwd": self.folder, "env": self.environment(env), "timeout": 400, **options}
         return subprocess.run([*map(str, command)], capture_output=True, text=True, **options)
 
@@ -114,7 +113,7 @@ class Machine(ExitStack):
             print(f"--- {log.name}\n{self.log(log.stem)[-1500:]}", file=sys.stderr)
 
 
-def kill(process: "subprocess.Popen[bytes]") -> None:
+def kill(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is None:
         process.kill()
         process.wait()
@@ -123,6 +122,6 @@ def kill(process: "subprocess.Popen[bytes]") -> None:
             Path(f"/dev/shm/{name}_{process.pid}").unlink(missing_ok=True)
 
 
-def stop(process: "subprocess.Popen[bytes]", signal: int = 2) -> None:
+def stop(process: subprocess.Popen[bytes], signal: int = 2) -> None:
     process.send_signal(signal)
     process.wait(PATIENCE_SECONDS)

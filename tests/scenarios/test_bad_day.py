@@ -162,7 +162,9 @@ class BadDay(Operated):
                 sessions.append(self.shop.value(AGENTS))
                 time.sleep(0.5)
             # Followers log in for a moment.
-            self.assertLessEqual(max(map(min, sessions, sessions[1:], sessions[2:])), CONNECTIONS, sessions)
+            self.assertLessEqual(
+                max(map(min, sessions, sessions[1:], sessions[2:], strict=False)), CONNECTIONS, sessions
+            )
             self.assertLessEqual(len(waiting := self.shop.sql(COMMITS)), 2 * len(transfers) + WRITERS, waiting)
             self.assertEqual(self.count_logged("killed a hung session"), kills)
             self.doctor_says("shop: .*a backup's lock")

@@ -5,11 +5,10 @@ Usage: python test_retries.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
 
 import contextlib
 import sys
+import tomllib
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-
-import tomllib
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from databases import MariaDb, Postgres

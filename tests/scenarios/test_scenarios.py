@@ -11,12 +11,11 @@ import signal
 import sys
 import threading
 import time
+import tomllib
 import traceback
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-
-import tomllib
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from fixtures import LIMIT, Driver, Servers

@@ -46,7 +46,7 @@ class Kills(unittest.TestCase):
         with contextlib.ExitStack() as stack:
             shop = Shop(stack)
             databases = [shop.orders, *choices.sample(shop.stocks, 2)]
-            chain = list(map(shop.start, [first, after(first), after(after(first))], databases))
+            chain = list(map(shop.start, [first, after(first), after(after(first))], databases, strict=False))
             middle, last = [stack.enter_context(Gateway(each, unreliable(random.Random(SEED)))) for each in chain[1:]]
 
             def order():

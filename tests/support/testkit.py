@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -20,8 +20,6 @@ _has_binary = len(sys.argv) > 1 and Path(sys.argv[1]).exists()
 BINARY = Path(sys.argv.pop(1)).resolve() if _has_binary else ROOT / "target/debug/verdict"
 # Below the ports that systems use for outgoing connections, and above 10080, which browsers and `fetch` refuse.
 BLOCKS = range(10_096, 32_000, 16)
-
-Value = TypeVar("Value")
 
 
 def free_ports(count: int) -> list[int]:
@@ -43,7 +41,9 @@ def free_ports(count: int) -> list[int]:
     raise RuntimeError("no free ports")
 
 
-def wait_for(what: str, condition: Callable[[], Value | None], seconds: float = 20, pause: float = 0.05) -> Value:
+def wait_for[Value](
+    what: str, condition: Callable[[], Value | None], seconds: float = 20, pause: float = 0.05
+) -> Value:
     by = time.monotonic() + seconds
     while not (value := condition()):
         assert time.monotonic() < by, f"not within {seconds} s: {what}"
@@ -96,7 +96,7 @@ class Server:
         with self._process:
             self._process.terminate()
 
-    def __enter__(self) -> "Server":
+    def __enter__(self) -> Server:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -109,7 +109,7 @@ def module_of(file: PurePath) -> Module:
 def problems(file: PurePath, source: str) -> Iterator[str]:
     """`file` is relative to `server/`."""
     crate = file.parts[0]
-    module = module_of(file.relative_to(crate, "src"))
+    module = module_of(file.relative_to(f"{crate}/src"))
     used = sorted(set(paths(module, source)))
     # Only the crate of an enum can name its values for clap.
     if crate in WITHOUT_CLAP and any(path[0] == "clap" and path[1] != "ValueEnum" for path in used):

@@ -90,10 +90,11 @@ impl Tls {
 
 /// Whether the certificate has no alternative names, and the host as its common name.
 fn has_only_common_name(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
-    let Ok(Certificate { tbs_certificate: fields, .. }) = Certificate::from_der(certificate) else { return false };
+    let Ok(certificate) = Certificate::from_der(certificate) else { return false };
+    let fields = certificate.tbs_certificate();
     let wanted = format!("CN={}", host.to_str());
-    matches!(fields.get::<SubjectAltName>(), Ok(None))
-        && fields.subject.0.iter().any(|part| part.to_string().eq_ignore_ascii_case(&wanted))
+    matches!(fields.get_extension::<SubjectAltName>(), Ok(None))
+        && fields.subject().iter_rdn().any(|part| part.to_string().eq_ignore_ascii_case(&wanted))
 }
 
 /// What to do about an error that TLS libraries only name. Empty for others.
@@ -148,9 +149,13 @@ impl Verifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Option<HandshakeSignatureValid> {
-        let fields = Certificate::from_der(leaf).ok()?.tbs_certificate;
-        let key =
-            fields.subject_public_key_info.subject_public_key.as_bytes().filter(|_| fields.version == Version::V1)?;
+        let certificate = Certificate::from_der(leaf).ok()?;
+        let fields = certificate.tbs_certificate();
+        let key = fields
+            .subject_public_key_info()
+            .subject_public_key
+            .as_bytes()
+            .filter(|_| fields.version() == Version::V1)?;
         let (_, algorithms) = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme)?;
         let is_valid =
             algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, signed.signature()).is_ok());

@@ -42,7 +42,7 @@ pub(crate) fn encode(entry: &Entry, into: &mut BytesMut) -> io::Result<()> {
         Payload::Blank => {}
         Payload::Normal(body) => into.put_slice(&body.0),
         Payload::Membership(members) => {
-            let encoded = postcard::to_allocvec(members).map_err(io::Error::other)?;
+            let encoded = postcard::to_vec(members).map_err(io::Error::other)?;
             into.put_slice(&encoded);
         }
     }

@@ -88,7 +88,7 @@ pub fn create_folder_from(
         let Section { id, body } = section?;
         stored.push(snapshots.put(SectionId::new(id)?, body)?);
     }
-    let meta = postcard::to_allocvec(&meta).map_err(io::Error::other)?.into();
+    let meta = postcard::to_vec(&meta).map_err(io::Error::other)?.into();
     snapshots.commit(Manifest { meta, sections: stored })?;
 
     let mut files = open_log(disk, options)?;

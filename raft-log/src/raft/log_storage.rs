@@ -177,7 +177,7 @@ impl LogStorage {
 
 /// Encodes a vote or a purge mark.
 pub(crate) fn encode<T: serde::Serialize>(value: &T) -> io::Result<Bytes> {
-    Ok(postcard::to_extend(value, vec![VERSION]).map_err(io::Error::other)?.into())
+    Ok(postcard::to_vec(&(VERSION, value)).map_err(io::Error::other)?.into())
 }
 
 pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &Bytes) -> io::Result<T> {

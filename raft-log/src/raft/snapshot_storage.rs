@@ -223,7 +223,7 @@ impl SnapshotStorage {
 
     /// Makes a snapshot whose sections are all stored the current one, unless a newer one is.
     pub(crate) async fn set_current(&self, meta: SnapshotMeta, sections: Vec<SectionInfo>) -> io::Result<()> {
-        let encoded: Bytes = postcard::to_allocvec(&meta).map_err(io::Error::other)?.into();
+        let encoded: Bytes = postcard::to_vec(&meta).map_err(io::Error::other)?.into();
         let manifest = Manifest { meta: encoded, sections: stored_sections(&sections)? };
         let state = Arc::clone(&self.state);
         let files = self.files.clone();

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use std::convert::Infallible;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::AppendEntriesRequest;
 use serde::de::DeserializeOwned;
@@ -15,7 +17,9 @@ use crate::{Identity, NodeId};
 /// The first byte of each body.
 const VERSION: u8 = 2;
 
-/// Why a body could not be decoded.
+type DecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
+
+/// Why a body could not be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
     #[error("it has format version {0}, but this node reads version {VERSION}: run the same program on both nodes")]
@@ -23,7 +27,9 @@ pub(crate) enum WireError {
     #[error("it is empty")]
     Empty,
     #[error("{0}")]
-    Format(#[from] postcard::Error),
+    Decode(#[from] DecodeError),
+    #[error("{0}")]
+    Encode(#[from] postcard::SerializerError<Infallible, Infallible>),
     #[error("{0}")]
     Entry(#[from] std::io::Error),
     #[error("it ends in the middle of entry {0}")]
@@ -31,7 +37,7 @@ pub(crate) enum WireError {
 }
 
 pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
-    Ok(postcard::to_extend(message, vec![VERSION])?.into())
+    Ok(postcard::to_vec(&(VERSION, message))?.into())
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, WireError> {
@@ -74,7 +80,7 @@ pub(crate) fn encode_append(
     let size: usize = request.entries.iter().map(|entry| entry_codec::size(entry) + 4).sum();
     let mut body = BytesMut::with_capacity(size + 96);
     body.put_u8(VERSION);
-    let mut body = postcard::to_extend(&head, body)?;
+    postcard::to_extend(&head, &mut body)?;
     for entry in &request.entries {
         let at = body.len();
         body.put_u32_le(0);
@@ -234,7 +240,7 @@ pub(crate) fn decode_hello_reply(body: &[u8]) -> Result<(HelloReply, MemberView,
     Ok((reply, view, take_or_default(rest)?.0))
 }
 
-fn take_or_default<T: DeserializeOwned + Default>(rest: &[u8]) -> postcard::Result<(T, &[u8])> {
+fn take_or_default<T: DeserializeOwned + Default>(rest: &[u8]) -> Result<(T, &[u8]), DecodeError> {
     if rest.is_empty() { Ok((T::default(), rest)) } else { postcard::take_from_bytes(rest) }
 }
 

@@ -58,7 +58,7 @@ fn run_child(dir: &Path) {
             }
             return;
         }
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             let next = writer.records().end;
             let count = 1 + next % 7;
             let records = (next..next + count).map(|index| Record::new(index, body(index))).collect();

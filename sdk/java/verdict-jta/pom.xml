@@ -28,7 +28,7 @@
     <dependency>
       <groupId>io.agroal</groupId>
       <artifactId>agroal-pool</artifactId>
-      <version>3.2.1</version>
+      <version>3.3</version>
     </dependency>
     <dependency>
       <groupId>jakarta.jms</groupId>
@@ -74,31 +74,31 @@
         <dependency>
           <groupId>org.jboss.logging</groupId>
           <artifactId>jboss-logging</artifactId>
-          <version>3.6.1.Final</version>
+          <version>3.6.3.Final</version>
           <scope>test</scope>
         </dependency>
         <dependency>
           <groupId>org.apache.activemq</groupId>
           <artifactId>activemq-broker</artifactId>
-          <version>6.1.8</version>
+          <version>6.4.1</version>
           <scope>test</scope>
         </dependency>
         <dependency>
           <groupId>com.h2database</groupId>
           <artifactId>h2</artifactId>
-          <version>2.3.232</version>
+          <version>2.6.260</version>
           <scope>test</scope>
         </dependency>
         <dependency>
           <groupId>org.apache.derby</groupId>
           <artifactId>derby</artifactId>
-          <version>10.16.1.1</version>
+          <version>10.17.1.0</version>
           <scope>test</scope>
         </dependency>
         <dependency>
           <groupId>org.apache.derby</groupId>
           <artifactId>derbytools</artifactId>
-          <version>10.16.1.1</version>
+          <version>10.17.1.0</version>
           <scope>test</scope>
         </dependency>
       </dependencies>

@@ -9,7 +9,7 @@
     <version>0.2.0</version>
   </parent>
   <artifactId>verdict-spring-boot-starter</artifactId>
-  <description>Makes Verdict the JTA transaction manager of a Spring Boot 3.1 to 4 application.</description>
+  <description>Makes Verdict the JTA transaction manager of a Spring Boot 3.5 to 4 application.</description>
 
   <properties>
     <module.name>verdict.spring.boot.starter</module.name>

@@ -5,7 +5,6 @@ Usage: python test_awaiting.py PATH_OF_THE_VERDICT_BINARY
 
 import asyncio
 import inspect
-import sys
 import unittest
 import warnings
 
@@ -30,8 +29,13 @@ async def gathered(call):
     return (await asyncio.gather(call))[0]
 
 
-WAYS_TO_WAIT = [lambda call: call, gathered, asyncio.create_task, lambda call: asyncio.wait_for(call, 60)]
-WAYS_TO_WAIT += [in_task_group] * (sys.version_info >= (3, 11))
+WAYS_TO_WAIT = [
+    lambda call: call,
+    gathered,
+    asyncio.create_task,
+    lambda call: asyncio.wait_for(call, 60),
+    in_task_group,
+]
 
 
 class Awaiting(BranchTest, unittest.IsolatedAsyncioTestCase):
@@ -73,10 +77,10 @@ class Awaiting(BranchTest, unittest.IsolatedAsyncioTestCase):
             self.assertEqual(self.postgres.state(), (100, count))
 
     def test_the_methods_are_coroutine_functions(self):
-        order, is_async = self.client.transaction(), inspect if sys.version_info >= (3, 11) else asyncio
+        order = self.client.transaction()
         methods = [order.enlist_database, order.rollback, self.client.enlist, verdict.AsyncOutbox().add]
         for method in [*methods, verdict.AsyncInbox("marks").once]:
-            self.assertTrue(is_async.iscoroutinefunction(method), method)
+            self.assertTrue(inspect.iscoroutinefunction(method), method)
 
     async def test_a_forgotten_call_aborts(self):
         for name, forget in [

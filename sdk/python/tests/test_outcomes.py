@@ -247,7 +247,7 @@ class Outcomes(unittest.TestCase):
 
 class Values(unittest.TestCase):
     def test_ids_times_and_decimals_are_written_as_values_and_as_keys(self):
-        moment = datetime.datetime(2026, 1, 2, 3, 4, 5, 600, datetime.timezone.utc)
+        moment = datetime.datetime(2026, 1, 2, 3, 4, 5, 600, datetime.UTC)
         for value, text in [
             (uuid.UUID(int=10), "00000000-0000-0000-0000-00000000000a"),
             (moment, "2026-01-02T03:04:05.000600+00:00"),

@@ -61,7 +61,7 @@ async fn forward(mut browser: TcpStream, nodes: Vec<String>) {
     drop(timeout(PROBE_TIMEOUT, refuse(browser)).await);
 }
 
-/// Replies, because the first `fetch` of Node.js 20 never returns if its connection is closed at once.
+/// Replies, because some clients hang if their first connection is closed at once.
 async fn refuse(mut browser: TcpStream) -> io::Result<()> {
     browser.read_u8().await?;
     browser.write_all(NO_NODE).await?;

@@ -31,7 +31,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         logs.push(log);
     }
-    Ok(fs::write(file, postcard::to_allocvec(&logs)?)?)
+    Ok(fs::write(file, postcard::to_vec(&logs)?)?)
 }
 
 /// Draws entries. Limits are low and times short, so that a short log reaches them.

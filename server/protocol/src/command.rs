@@ -346,7 +346,7 @@ pub enum DecodeError {
     #[error("the entry is empty")]
     Empty,
     #[error("the entry is malformed: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] codec::Malformed),
 }
 
 impl Entry {
@@ -366,7 +366,7 @@ impl Entry {
 /// Encodes the answers of an entry for its proposer, which runs in the same process. They are never stored or sent.
 #[must_use]
 pub fn encode_response(answers: &[Answer]) -> Bytes {
-    postcard::to_allocvec(answers).expect("answers have no unserializable value").into()
+    postcard::to_vec(answers).expect("answers have no unserializable value").into()
 }
 
 /// # Errors

@@ -104,8 +104,7 @@ impl World {
     async fn awaited_identity(&self) -> Option<String> {
         let resources = self.verdict.list_resources().await.expect("the leader answers");
         let bank = resources.iter().find(|it| it.resource.as_str() == "bank")?;
-        let identity =
-            Some(&bank.unconfirmed_identity).filter(|_| bank.error_kind == ErrorKind::UnconfirmedIdentity)?;
+        let identity = (bank.error_kind == ErrorKind::UnconfirmedIdentity).then_some(&bank.unconfirmed_identity)?;
         Some(identity.to_owned())
     }
 

@@ -1,10 +1,9 @@
 """Compares a branch with the library's own transaction, and applies the table of allowed differences."""
 
 import re
+import tomllib
 from fnmatch import fnmatch
 from pathlib import Path
-
-import tomllib
 
 TABLE = tomllib.loads(Path(__file__).with_name("differences.toml").read_text(encoding="utf-8"))["difference"]
 IMPOSED_ABORTS = ("refusal", "late refusal", "kill")

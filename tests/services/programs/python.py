@@ -82,7 +82,7 @@ def call_with_retries(step: Step) -> None:
     for _ in range(step.get("tries", 1) - 1):
         try:
             return call(step)
-        except (httpx.HTTPError, grpc.RpcError):
+        except httpx.HTTPError, grpc.RpcError:
             continue
     call(step)
 

@@ -1,10 +1,9 @@
 """Finds the keys that the binary accepts in a file. Its error for an unknown key lists the valid ones."""
 
 import re
+import tomllib
 from collections.abc import Callable
 from typing import Any
-
-import tomllib
 
 from .program import Node, Program
 from .source import SourceError

@@ -3,12 +3,11 @@
 import json
 import math
 import re
+import tomllib
 from collections.abc import Iterable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
-
-import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
 

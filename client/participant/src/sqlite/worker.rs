@@ -288,7 +288,7 @@ fn catch_panic<T>(database: &Connection, code: impl FnOnce() -> rusqlite::Result
     let result = catch_unwind(AssertUnwindSafe(code));
     match result {
         Ok(Err(rusqlite::Error::SqliteFailure(error, _)))
-            if error.extended_code == rusqlite::ffi::SQLITE_CONSTRAINT_COMMITHOOK =>
+            if i32::from(error.extended_code) == rusqlite::ffi::SQLITE_CONSTRAINT_COMMITHOOK =>
         {
             Err(NotAnswered::unavailable(TRANSACTION_ENDED))
         }

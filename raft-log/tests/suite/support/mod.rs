@@ -73,7 +73,7 @@ impl StateMachine for TestMachine {
             Section::new(id, move || {
                 let rows: Vec<(Position, Vec<u8>)> =
                     entries.into_iter().map(|(at, entry)| (at, entry.to_vec())).collect();
-                postcard::to_allocvec(&rows).unwrap().into()
+                postcard::to_vec(&rows).unwrap().into()
             })
         });
         sections.collect()

@@ -15,13 +15,12 @@
   <properties>
     <checkout>${project.basedir}/../../../..</checkout>
     <maven.deploy.skip>true</maven.deploy.skip>
-    <spring-boot.version>3.1.12</spring-boot.version>
+    <spring-boot.version>3.5.16</spring-boot.version>
     <maven.javadoc.skip>true</maven.javadoc.skip>
     <maven.source.skip>true</maven.source.skip>
     <skipTests>false</skipTests>
     <!-- As this Spring Boot chooses. -->
-    <mariadb.version>3.1.4</mariadb.version>
-    <postgresql.version>42.6.2</postgresql.version>
+    <mariadb.version>3.5.11</mariadb.version>
   </properties>
 
   <dependencyManagement>
@@ -59,6 +58,10 @@
       <artifactId>flyway-mysql</artifactId>
     </dependency>
     <dependency>
+      <groupId>org.flywaydb</groupId>
+      <artifactId>flyway-database-postgresql</artifactId>
+    </dependency>
+    <dependency>
       <groupId>com.h2database</groupId>
       <artifactId>h2</artifactId>
     </dependency>
@@ -83,7 +86,6 @@
     <dependency>
       <groupId>org.hibernate.orm</groupId>
       <artifactId>hibernate-envers</artifactId>
-      <version>6.2.24.Final</version>
       <scope>test</scope>
     </dependency>
     <dependency>
@@ -94,7 +96,7 @@
     <dependency>
       <groupId>org.mybatis</groupId>
       <artifactId>mybatis</artifactId>
-      <version>3.5.19</version>
+      <version>3.6.0</version>
       <scope>test</scope>
     </dependency>
     <dependency>
@@ -133,19 +135,19 @@
     <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>
       <artifactId>shedlock-provider-jdbc-template</artifactId>
-      <version>5.9.1</version>
+      <version>7.12.0</version>
       <scope>test</scope>
     </dependency>
     <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>
       <artifactId>shedlock-spring</artifactId>
-      <version>5.9.1</version>
+      <version>7.12.0</version>
       <scope>test</scope>
     </dependency>
     <dependency>
       <groupId>com.baomidou</groupId>
       <artifactId>dynamic-datasource-spring</artifactId>
-      <version>4.3.1</version>
+      <version>4.6.0</version>
       <scope>test</scope>
     </dependency>
     <dependency>
@@ -223,7 +225,7 @@
                 <artifactItem>
                   <groupId>org.springframework.boot</groupId>
                   <artifactId>spring-boot</artifactId>
-                  <version>3.0.13</version>
+                  <version>3.4.13</version>
                 </artifactItem>
               </artifactItems>
             </configuration>

@@ -19,9 +19,8 @@
     <maven.javadoc.skip>true</maven.javadoc.skip>
     <maven.source.skip>true</maven.source.skip>
     <spring-boot.version>${spring-boot4.version}</spring-boot.version>
-    <spring-cloud.version>2026.0.0</spring-cloud.version>
+    <spring-cloud.version>2026.0.1</spring-cloud.version>
     <!-- As this Spring Boot chooses. -->
-    <junit.version>6.1.3</junit.version>
   </properties>
 
   <dependencyManagement>

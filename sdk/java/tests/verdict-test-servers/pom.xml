@@ -17,7 +17,7 @@
     <maven.javadoc.skip>true</maven.javadoc.skip>
     <maven.source.skip>true</maven.source.skip>
     <artemis.version>2.40.0</artemis.version>
-    <mysql.version>9.7.0</mysql.version>
+    <mysql.version>26.10.0</mysql.version>
   </properties>
 
   <dependencies>

@@ -1,24 +1,26 @@
 /** JSON without rounded numbers. */
 
-import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 
-/** Marks a string that stands for a number: `JSON` of Node 20 gives no access to a number's text. */
-const MARK = randomUUID();
-const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
+/** What TypeScript's declarations of `JSON` lack. */
+interface SourceAccess {
+  parse(text: string, reviver: (name: string, value: unknown, context: { source: string }) => unknown): unknown;
+  rawJSON(text: string): unknown;
+}
+
+const json = JSON as unknown as SourceAccess;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 const INTEGER = /^-?\d+$/;
 
 /** Like `JSON.parse`. An integer that `number` would round becomes a `bigint`, any other such number a string. */
 export function parseJson(text: string): unknown {
   const plain: unknown = JSON.parse(text);
-  const mark = (token: string) => (token.startsWith('"') || fitsNumber(token) ? token : `"${MARK}${token}"`);
-  const marked = text.replace(STRING_OR_NUMBER, mark);
-  if (marked === text) return plain;
-  return JSON.parse(marked, (_name, value: unknown) => {
-    if (typeof value !== "string" || !value.startsWith(MARK)) return value;
-    const token = value.slice(MARK.length);
-    return INTEGER.test(token) ? BigInt(token) : token;
+  // A reviver is slow, and overflows the stack on deep values, so only a text that needs it gets one.
+  const isExact = text.matchAll(STRING_OR_NUMBER).every(([token]) => token.startsWith('"') || fitsNumber(token));
+  if (isExact) return plain;
+  return json.parse(text, (_name, value, { source }) => {
+    if (typeof value !== "number" || fitsNumber(source)) return value;
+    return INTEGER.test(source) ? BigInt(source) : source;
   });
 }
 
@@ -40,7 +42,7 @@ export function writeJson(value: unknown): string {
     if ((typeof plain === "number" && !Number.isFinite(plain)) || (field !== null && isObject(original))) {
       refuse(String(plain), "pass a finite number, a string or null");
     }
-    if (typeof plain === "bigint") return `${MARK}${plain}`;
+    if (typeof plain === "bigint") return json.rawJSON(String(plain));
     if (types.isPromise(field)) refuse("a promise", "await it");
     if (types.isSet(field) || types.isMap(field)) {
       const entries = converted.get(field) ?? (types.isSet(field) ? [...field] : objectOf(field));
@@ -51,7 +53,7 @@ export function writeJson(value: unknown): string {
     return field;
   });
   if (text === undefined) throw new TypeError(`a ${typeof value} cannot be written as JSON`);
-  return text.replace(MARKED, "$1");
+  return text;
 }
 
 function isObject(value: unknown): value is object {

@@ -125,7 +125,7 @@ impl Load {
             tasks.join_all().await;
         };
         let ticking = async {
-            for second in 1.. {
+            for second in 1..u64::MAX {
                 sleep_until(run.start + Duration::from_secs(second)).await;
                 run.recorder.lock().end_second(run.waiting.load(Relaxed));
             }

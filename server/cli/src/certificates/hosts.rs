@@ -25,7 +25,7 @@ pub(super) fn in_address(address: &str) -> String {
 pub(super) fn in_certificate(path: &Path) -> Option<Vec<String>> {
     let text = verdict_types::read_pem(path).ok()?;
     let certificate = Certificate::from_der(&CertificateDer::from_pem_slice(text.as_bytes()).ok()?).ok()?;
-    let (_, SubjectAltName(names)) = certificate.tbs_certificate.get().ok()??;
+    let (_, SubjectAltName(names)) = certificate.tbs_certificate().get_extension().ok()??;
     let hosts = names.iter().filter_map(|name| match name {
         GeneralName::DnsName(name) => Some(name.to_string()),
         GeneralName::IpAddress(address) => {

@@ -92,8 +92,9 @@ impl<'a> JsonIndex<'a> {
     }
 
     fn fields(&self, pairs: &[usize]) -> Members {
-        let field = |pair: &[usize]| Some((serde_json::from_str(self.get(pair[0]).text).ok()?, pair[1]));
-        pairs.chunks_exact(2).map(field).collect::<Option<_>>().map_or(Members::None, Members::Fields)
+        let field = |&[name, value]: &[usize; 2]| Some((serde_json::from_str(self.get(name).text).ok()?, value));
+        let (pairs, _) = pairs.as_chunks();
+        pairs.iter().map(field).collect::<Option<_>>().map_or(Members::None, Members::Fields)
     }
 
     pub(super) fn root(&self) -> &Value<'a> {

@@ -183,15 +183,15 @@ fn read_operation(operation: Operation) -> Command {
 }
 
 pub(crate) fn encode(format: ClusterVersion, value: &impl Serialize) -> Bytes {
-    postcard::to_extend(value, vec![format.byte()]).expect("the ledger has no unserializable value").into()
+    postcard::to_vec(&(format.byte(), value)).expect("the ledger has no unserializable value").into()
 }
 
+/// Why bytes are not the encoding of a value.
+pub(crate) type Malformed = postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;
+
 /// Bytes that are left over are an error: they would be fields that this program drops.
-pub(crate) fn decode_whole<T: DeserializeOwned>(body: &[u8]) -> postcard::Result<T> {
-    match postcard::take_from_bytes(body)? {
-        (value, []) => Ok(value),
-        _ => Err(postcard::Error::DeserializeBadEncoding),
-    }
+pub(crate) fn decode_whole<T: DeserializeOwned>(body: &[u8]) -> Result<T, Malformed> {
+    postcard::from_bytes_exact(body)
 }
 
 /// What to do about data of a format that this program does not read.

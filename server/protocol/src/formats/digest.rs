@@ -69,7 +69,7 @@ pub(crate) fn plan_digest(plan: &SagaPlan, version: ClusterVersion) -> u64 {
         let payload = json.map_or_else(|| step.branch.payload.clone(), Into::into);
         (NewBranch { payload, ..step.branch.clone() }, &step.order)
     });
-    let steps = postcard::to_allocvec(&(steps.collect::<Vec<_>>(), plan.undo_at_once, plan.sender_commits, &plan.key));
+    let steps = postcard::to_vec(&(steps.collect::<Vec<_>>(), plan.undo_at_once, plan.sender_commits, &plan.key));
     fnv(FNV_OFFSET, &steps.expect("a plan has no unserializable value"))
 }
 

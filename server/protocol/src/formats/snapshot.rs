@@ -72,7 +72,9 @@ pub enum SnapshotError {
     #[error("section {id:?} has format version {found}, this program reads up to {HIGHEST}: {}", advise(*found))]
     Version { id: String, found: u8 },
     #[error("section {id:?} is malformed: {source}")]
-    Malformed { id: String, source: postcard::Error },
+    Malformed { id: String, source: codec::Malformed },
+    #[error("section {0:?} is not a valid table")]
+    Table(String),
     #[error("section {0:?} has a name that no ledger gives")]
     Name(String),
     #[error("the snapshot has {0} sections of the open table instead of one")]
@@ -282,11 +284,9 @@ impl DecodedSnapshot {
     /// A [`SnapshotError`] for sections that are malformed, of a newer version, missing or misnamed.
     pub fn decode(sections: Vec<(String, Bytes)>) -> Result<Self, SnapshotError> {
         let mut ledger = Ledger::new();
-        let malformed =
-            |id: &str| SnapshotError::Malformed { id: id.to_owned(), source: postcard::Error::DeserializeBadCrc };
         for (id, bytes) in &sections {
             if is_table(id) {
-                ledger.open_table(id, &(Arc::new(bytes.clone()) as _)).map_err(|_| malformed(id))?;
+                ledger.open_table(id, &(Arc::new(bytes.clone()) as _)).map_err(|_| SnapshotError::Table(id.clone()))?;
                 continue;
             }
             let (name, suffix) = id.split_once(VERSION_SUFFIX).map_or((&**id, None), |(name, to)| (name, Some(to)));
@@ -301,7 +301,7 @@ impl DecodedSnapshot {
             }
         }
         for (id, table) in ledger.keys.sealed.sections().chain(ledger.outcomes.sealed.sections()) {
-            table.read_whole().map_err(|_| malformed(&id))?;
+            table.read_whole().map_err(|_| SnapshotError::Table(id.clone()))?;
         }
         ledger.keys.sealed.build_index().expect("its tables are in memory, and checked");
         ledger.in_doubt = ledger.open.values().filter(|open| open.is_in_doubt()).count() as u64;
@@ -316,7 +316,7 @@ impl DecodedSnapshot {
 
 impl Ledger {
     /// Adds the contents of a section. Returns false if no section has this name.
-    fn read_section(&mut self, name: &str, format: ClusterVersion, body: &[u8]) -> postcard::Result<bool> {
+    fn read_section(&mut self, name: &str, format: ClusterVersion, body: &[u8]) -> Result<bool, codec::Malformed> {
         let is_format1 = format == ClusterVersion::V1;
         if name.starts_with(OPEN) {
             let section: OpenSection = if is_format1 {

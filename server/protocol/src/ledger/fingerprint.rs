@@ -21,7 +21,7 @@ impl Fingerprint {
         branches: impl Iterator<Item = (BranchNumber, Option<Vote>, Option<Settlement>, bool)>,
     ) -> Self {
         let parts = (state as u8, outcome, branches.collect::<Vec<_>>());
-        Self(fnv(FNV_OFFSET, &postcard::to_allocvec(&parts).expect("the parts have no unserializable value")))
+        Self(fnv(FNV_OFFSET, &postcard::to_vec(&parts).expect("the parts have no unserializable value")))
     }
 }
 

@@ -98,7 +98,7 @@ impl Bucket {
         if format < ClusterVersion::V6 { codec::encode(format, &self.texts) } else { codec::encode(format, self) }
     }
 
-    pub(crate) fn decode(format: ClusterVersion, body: &[u8]) -> postcard::Result<Self> {
+    pub(crate) fn decode(format: ClusterVersion, body: &[u8]) -> Result<Self, codec::Malformed> {
         if format < ClusterVersion::V6 {
             Ok(Self { texts: decode_whole(body)?, ..Self::default() })
         } else {

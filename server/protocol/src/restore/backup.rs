@@ -110,8 +110,8 @@ fn write_file(
     backup: Backup,
 ) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
     let head = Head { group: 0, nodes: backup.nodes, retired: backup.retired, sections: sections.len() };
-    let head = postcard::to_extend(&head, [MAGIC, &[FORMAT]].concat()).expect("it has only plain values");
-    let sections = sections.map(|section| Ok(postcard::to_allocvec(&section?).expect("sections are plain bytes")));
+    let head = [MAGIC, &[FORMAT], &postcard::to_vec(&head).expect("it has only plain values")].concat();
+    let sections = sections.map(|section| Ok(postcard::to_vec(&section?).expect("sections are plain bytes")));
     let mut pieces = iter::once(Ok(head)).chain(sections);
     let mut checksum = Some(Sha256::new());
     iter::from_fn(move || match pieces.next() {

@@ -85,7 +85,7 @@ pub(super) fn encode<B: Sealable>(id: TableId, counts: &Counts, bucket: &B) -> B
 }
 
 fn to_bytes(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("a table has no unserializable value")
+    postcard::to_vec(value).expect("a table has no unserializable value")
 }
 
 fn invalid(what: &str) -> io::Error {

@@ -148,7 +148,10 @@ fn unknown_fields_are_an_error_and_are_not_dropped() {
         for place in 0..sections.len() {
             let mut sections = sections.clone();
             sections[place].1 = longer(&sections[place].1);
-            assert!(matches!(DecodedSnapshot::decode(sections), Err(SnapshotError::Malformed { .. })));
+            assert!(matches!(
+                DecodedSnapshot::decode(sections),
+                Err(SnapshotError::Malformed { .. } | SnapshotError::Table(_))
+            ));
         }
     }
 }

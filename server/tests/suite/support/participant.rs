@@ -182,7 +182,7 @@ impl ResourceManager for Controlled {
             _ => {}
         }
         self.control.check_up()?;
-        if self.control.failing_prepares.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if self.control.failing_prepares.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(failing_over());
         }
         if self.control.forgets_branches.load(SeqCst) {

@@ -137,7 +137,7 @@ impl SeatsCode {
         assert_eq!(payload, b"one seat", "the payload of the reservation");
         database.run("UPDATE seats SET reserved = reserved - 1, confirmed = confirmed + 1").await?;
         let again = |left: u32| left.checked_sub(1);
-        if self.conflicts.fetch_update(Ordering::Relaxed, Ordering::Relaxed, again).is_ok() {
+        if self.conflicts.try_update(Ordering::Relaxed, Ordering::Relaxed, again).is_ok() {
             database.run(D::CONFLICT).await?;
         }
         Ok(())

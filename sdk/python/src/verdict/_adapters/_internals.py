@@ -42,7 +42,7 @@ def missing(owner: object, *attributes: str, **methods: int) -> Iterator[str]:
     for name, count in methods.items():
         try:
             inspect.signature(getattr(owner, name)).bind(*range(count))
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             yield name
         except ValueError:
             # A compiled function may have no signature.

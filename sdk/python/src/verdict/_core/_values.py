@@ -88,7 +88,7 @@ def decode_result(data: bytes) -> object:
     """The value of a JSON result. Any other result stays bytes."""
     try:
         return parse_json(data.decode())
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         return data
 
 

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TypeVar
 
 from .._rpc._calls import Steps, run_async
-
-T = TypeVar("T")
 
 SENT = object()
 """A blocking driver yields this between a statement and its reply."""
 
 
-def together(work: list[Steps[T]], *, is_async: bool) -> Steps[list[T]]:
+def together[T](work: list[Steps[T]], *, is_async: bool) -> Steps[list[T]]:
     """Blocking steps take turns at each `SENT`."""
     if len(work) == 1:
         return [(yield from work[0])]
@@ -22,7 +19,7 @@ def together(work: list[Steps[T]], *, is_async: bool) -> Steps[list[T]]:
     return results
 
 
-async def _gather(work: list[Steps[T]]) -> list[T]:
+async def _gather[T](work: list[Steps[T]]) -> list[T]:
     results = []
     # It waits for all of them, also when it is cancelled.
     for result in await asyncio.gather(*map(run_async, work), return_exceptions=True):
@@ -32,7 +29,7 @@ async def _gather(work: list[Steps[T]]) -> list[T]:
     return results
 
 
-def _interleave(work: list[Steps[T]]) -> list[T]:
+def _interleave[T](work: list[Steps[T]]) -> list[T]:
     results: dict[Steps[T], T] = {}
     try:
         while unfinished := [steps for steps in work if steps not in results]:

@@ -107,7 +107,7 @@ class Channels:
         """For nodes whose connection was replaced. Blocking channels with the same number share a connection."""
         self.background = Background()
         self._multiplexer = Multiplexer()
-        self._closers: dict[object, AsyncGenerator[None, None]] = {}
+        self._closers: dict[object, AsyncGenerator[None]] = {}
 
     def drop_credentials(self) -> None:
         self.tls, self.token, self.metadata = None, None, ()
@@ -132,7 +132,7 @@ class Channels:
                 self._channels.pop(key, None)
         return channel
 
-    async def _close_with(self, loop: object) -> AsyncGenerator[None, None]:
+    async def _close_with(self, loop: object) -> AsyncGenerator[None]:
         """`asyncio.run` ends the generators of its loop. A channel that outlives it would crash a forked process."""
         channels = self._channels
         try:

@@ -136,7 +136,6 @@ class _Window:
 
 
 async def _wait_async(woken: asyncio.Event, seconds: float) -> None:
-    # Before Python 3.12, `wait_for` can lose a cancellation.
     timer = asyncio.get_running_loop().call_later(seconds, woken.set)
     try:
         await woken.wait()

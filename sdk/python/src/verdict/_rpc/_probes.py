@@ -175,7 +175,7 @@ class Probes:
         except grpc.RpcError as error:
             if error.code() in UNANSWERED:
                 return SILENT if time.monotonic() - sent_at < timeout * _BLOCKED else ""
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The files for TLS are being replaced, or the client was closed meanwhile.
             return ""
         self.router.record_answer(node)

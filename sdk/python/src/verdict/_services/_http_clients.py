@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from .._adapters._internals import Internals, missing
@@ -17,12 +17,10 @@ from .._transaction._executors import follow_into_executors
 from .._transaction._scope import Call
 from ._statuses import counts_in_http
 
-HttpClient = TypeVar("HttpClient")
-
 _HTTPX = Internals("httpx", "0.27 to 0.29", lambda client: missing(client, _send_single_request=1))
 
 
-def intercept(http: HttpClient, *, optional: bool = False) -> HttpClient:
+def intercept[HttpClient](http: HttpClient, *, optional: bool = False) -> HttpClient:
     """Makes an `httpx.Client`, `httpx.AsyncClient` or `requests.Session` call within the current transaction.
 
     It returns the same object. Use it only for your own services. A call outside of a transaction raises

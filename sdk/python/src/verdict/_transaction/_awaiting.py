@@ -7,28 +7,18 @@ import contextlib
 import enum
 import functools
 import inspect
-import sys
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Hashable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from .._adapters._sessions import open_session
 from .._db._patches import Patches
 from .._rpc._calls import Steps, T, run_async
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
-
-def returns_coroutine(function: Function) -> Function:
+def returns_coroutine[Function: Callable[..., Any]](function: Function) -> Function:
     """Marks a plain function as a coroutine function, for frameworks and mocks that ask."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    elif sys.version_info >= (3, 11):
-        # From this version on the bytecode makes a coroutine, and the flag only describes the function.
-        function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
-    else:
-        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function
+    return inspect.markcoroutinefunction(function)
 
 
 class _Answer(Coroutine[Any, Any, Any]):
@@ -61,7 +51,7 @@ class _Answer(Coroutine[Any, Any, Any]):
     __hash__ = object.__hash__
 
 
-def must_be_awaited(method: Function) -> Function:
+def must_be_awaited[Function: Callable[..., Any]](method: Function) -> Function:
     """For a coroutine function whose result decides what the application does."""
 
     @functools.wraps(method)

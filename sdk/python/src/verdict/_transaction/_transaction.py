@@ -512,7 +512,7 @@ def _is_earlier_abort(outcome: Decision, reason: str) -> bool:
 
 
 def add_note(error: BaseException, text: str) -> None:
-    """What `add_note` does from Python 3.11 on."""
+    """The method `add_note` raises on an exception that is a frozen data class."""
     vars(error).setdefault("__notes__", []).append(text)
 
 

@@ -58,7 +58,7 @@ def parse_votes(header: str, call: TransactionContext) -> Votes:
         _, encoded, *receipts = rest.split(" ")
         listed = _api.message("CommitRequest").FromString(base64.b64decode(encoded, validate=True))
         votes = Prepared(list(listed.branches), [uuid.UUID(each) for each in receipts])
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         return RolledBack(f"its reply has a malformed {VOTES}")
     if votes.format(call) != header:
         return RolledBack("its reply has the votes of another call, perhaps from a cache")

@@ -7,7 +7,7 @@ use crate::{
     OperatorNote, Reason, Resolution, Rules, Secret, SessionName, SessionRef, Settings, SettledItem, StepOutput, Vote,
     Xid,
     formats::{
-        codec::decode_whole,
+        codec::{self, decode_whole},
         layout::{Command, Entry},
     },
 };
@@ -37,7 +37,7 @@ enum ConclusionV1 {
     Fenced(Option<Reason>),
 }
 
-pub(crate) fn decode_entry(body: &[u8]) -> postcard::Result<Entry> {
+pub(crate) fn decode_entry(body: &[u8]) -> Result<Entry, codec::Malformed> {
     let (at, commands): (LogTime, Vec<CommandV1>) = decode_whole(body)?;
     Ok(Entry { at, commands: commands.into_iter().map(translate_command).collect() })
 }

@@ -7,7 +7,10 @@ use serde::Deserialize;
 use crate::{
     Branch, BranchNumber, ClusterId, Key, LogTime, OpenTransaction, OperatorNote, Outcome, Phase, Reason, Rules,
     Secret, SessionRef, Settings, Xid,
-    formats::{codec::decode_whole, snapshot::OpenSection},
+    formats::{
+        codec::{self, decode_whole},
+        snapshot::OpenSection,
+    },
     ledger::{
         bucket::{Bucket, OutcomeRecord},
         clocks::Clocks,
@@ -48,14 +51,14 @@ enum PhaseV1 {
 struct OutcomeV1(Outcome, Option<Box<Reason>>, u64, u64, Box<[BranchNumber]>, Box<[BranchNumber]>);
 
 /// This section also holds the rules, the only settings of version 1.
-pub(in crate::formats) fn decode_open(body: &[u8]) -> postcard::Result<(OpenSection, Settings)> {
+pub(in crate::formats) fn decode_open(body: &[u8]) -> Result<(OpenSection, Settings), codec::Malformed> {
     let OpenSectionV1 { at, index, cluster, secret, rules, open, sessions } = decode_whole(body)?;
     let open = open.into_iter().map(|(xid, open)| (xid, translate_transaction(open))).collect();
     let section = OpenSection { at, index, cluster, secret, open, sessions, clocks: Clocks::default() };
     Ok((section, Settings { rules, ..Settings::default() }))
 }
 
-pub(in crate::formats) fn decode_bucket(body: &[u8]) -> postcard::Result<Bucket> {
+pub(in crate::formats) fn decode_bucket(body: &[u8]) -> Result<Bucket, codec::Malformed> {
     let translate = |(xid, OutcomeV1(outcome, reason, index, list, prepared, others))| {
         (xid, OutcomeRecord { outcome, reason, index, list, prepared, others, extra: None })
     };

@@ -50,7 +50,7 @@ class ExclusiveConnection(SharedConnection):
             return bool(self._turn.acquire(timeout=WAIT_SECONDS))
         try:
             yield asyncio.wait_for(self._turn.acquire(), WAIT_SECONDS)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return False
         return True
 

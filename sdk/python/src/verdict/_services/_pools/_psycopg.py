@@ -92,7 +92,7 @@ class _Shared(ExclusiveConnection):
         self._patches.replace(raw, "commit", lambda: play(self._end_own("commit")))
         self._patches.replace(raw, "rollback", lambda: play(self._end_own("rollback")))
 
-    def _start_query(self) -> Generator[Any, Any, None]:
+    def _start_query(self) -> Generator[Any, Any]:
         """One of psycopg's own generators. A block of `transaction()` has a savepoint already."""
         raw = self.connection
         if current_scope.get() not in (None, self.scope):

@@ -9,9 +9,9 @@ final class BootVersionCheck implements ApplicationContextInitializer<Configurab
     @Override
     public void initialize(ConfigurableApplicationContext context) {
         String version = SpringBootVersion.getVersion();
-        if (version != null && version.matches("([12]|3\\.0)\\..*")
+        if (version != null && version.matches("([12]|3\\.[0-4])\\..*")
                 && !"false".equalsIgnoreCase(context.getEnvironment().getProperty("spring.jta.enabled"))) {
-            throw new IllegalStateException("Verdict's starter needs Spring Boot 3.1 or later, and this application "
+            throw new IllegalStateException("Verdict's starter needs Spring Boot 3.5 or later, and this application "
                     + "has " + version + ": upgrade Spring Boot");
         }
     }

@@ -7,7 +7,6 @@ import java.util.stream.Collectors;
 import javax.sql.DataSource;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.config.BeanDefinition;
-import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.support.AbstractBeanDefinition;
 import org.springframework.beans.factory.support.BeanDefinitionRegistry;
 import org.springframework.beans.factory.support.BeanDefinitionRegistryPostProcessor;
@@ -16,7 +15,6 @@ import org.springframework.boot.context.properties.bind.Bindable;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.core.Ordered;
 import org.springframework.core.env.Environment;
-import org.springframework.util.ClassUtils;
 import org.springframework.util.ObjectUtils;
 import org.springframework.util.ReflectionUtils;
 
@@ -25,10 +23,6 @@ import org.springframework.util.ReflectionUtils;
  * so Boot still makes its own data source. A definition has only the name, so AOT processing records no URL or secret.
  */
 final class FurtherDefinitions implements BeanDefinitionRegistryPostProcessor, Ordered {
-    /** Since Spring Boot 3.4. */
-    private static final boolean HAS_DEFAULT_CANDIDATES =
-            ClassUtils.hasMethod(AbstractBeanDefinition.class, "isDefaultCandidate");
-
     private final Environment environment;
 
     FurtherDefinitions(Environment environment) {
@@ -82,16 +76,9 @@ final class FurtherDefinitions implements BeanDefinitionRegistryPostProcessor, O
                         .collect(Collectors.partitioningBy(FurtherDefinitions::isFurther));
         List<BeanDefinition> further = sources.get(true);
         List<BeanDefinition> others = sources.get(false);
-        if (HAS_DEFAULT_CANDIDATES) {
-            further.forEach(bean -> ((AbstractBeanDefinition) bean).setDefaultCandidate(false));
-        }
+        further.forEach(bean -> ((AbstractBeanDefinition) bean).setDefaultCandidate(false));
         if (!further.isEmpty() && others.size() == 1) {
             others.get(0).setPrimary(true);
         }
-    }
-
-    /** Spring Boot 3.1 has no default for this method. */
-    @Override
-    public void postProcessBeanFactory(ConfigurableListableBeanFactory beans) {
     }
 }

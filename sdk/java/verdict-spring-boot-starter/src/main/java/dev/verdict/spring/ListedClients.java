@@ -13,7 +13,7 @@ import org.springframework.web.client.RestTemplate;
 
 /**
  * Applies {@code verdict.services} to the clients that are beans, or come from Spring Boot's builders. The customizers
- * have moved between Spring Boot 3 and 4, and Spring Boot 3.1 has no RestClient.
+ * have moved between Spring Boot 3 and 4.
  */
 @Configuration(proxyBeanMethods = false)
 class ListedClients {

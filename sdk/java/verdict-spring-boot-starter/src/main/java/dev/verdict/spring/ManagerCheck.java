@@ -30,8 +30,8 @@ final class ManagerCheck implements SmartInitializingSingleton {
         if (!unlisted.isEmpty() && managers.values().stream().noneMatch(ManagerCheck::usesVerdict)) {
             throw new IllegalStateException("the transaction manager " + unlisted.get(0) + " has replaced Verdict's, "
                     + "so a rollback would not undo the work of all resources. Remove the bean and inject "
-                    + "PlatformTransactionManager, or keep both with @Bean(defaultCandidate = false), which needs "
-                    + "Spring Boot 3.4. If that is intended, add " + unlisted.get(0)
+                    + "PlatformTransactionManager, or keep both with @Bean(defaultCandidate = false). "
+                    + "If that is intended, add " + unlisted.get(0)
                     + " to verdict.local-transaction-managers");
         }
     }

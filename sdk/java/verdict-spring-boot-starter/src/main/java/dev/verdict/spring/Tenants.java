@@ -3,7 +3,6 @@ package dev.verdict.spring;
 import dev.verdict.spring.internal.tenants.WrappedPool;
 import java.lang.reflect.Method;
 import java.util.Optional;
-import org.hibernate.SharedSessionContract;
 import org.hibernate.boot.spi.SessionFactoryOptions;
 import org.hibernate.context.spi.CurrentTenantIdentifierResolver;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
@@ -11,7 +10,7 @@ import org.hibernate.engine.spi.SessionImplementor;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
-/** Hibernate's tenants. They are read by reflection, because their type was String before Hibernate 6.4. */
+/** Hibernate's tenants. */
 final class Tenants {
     /** From Hibernate 7.1 on. */
     private static final Method SCHEMA_MAPPER =
@@ -24,7 +23,7 @@ final class Tenants {
     static Optional<Object> current(Object factory) {
         try {
             return Sessions.unwrapJta(factory).map(SessionFactoryImplementor::getCurrentTenantIdentifierResolver)
-                    .map(each -> call(CurrentTenantIdentifierResolver.class, each, "resolveCurrentTenantIdentifier"));
+                    .map(CurrentTenantIdentifierResolver::resolveCurrentTenantIdentifier);
         } catch (RuntimeException none) {
             return Optional.empty();
         }
@@ -60,17 +59,11 @@ final class Tenants {
     }
 
     static Optional<Object> of(SessionImplementor session) {
-        String getter = "getTenantIdentifierValue";
-        return Optional.ofNullable(ClassUtils.hasMethod(SharedSessionContract.class, getter)
-                ? call(SharedSessionContract.class, session, getter) : session.getTenantIdentifier());
+        return Optional.ofNullable(session.getTenantIdentifierValue());
     }
 
     static boolean hasOther(SessionImplementor session) {
         Optional<Object> current = current(session.getFactory());
         return current.isPresent() && !current.equals(of(session));
-    }
-
-    private static Object call(Class<?> type, Object target, String method) {
-        return ReflectionUtils.invokeMethod(ClassUtils.getMethod(type, method), target);
     }
 }

@@ -9,7 +9,7 @@ import org.springframework.boot.SpringApplication;
 import org.springframework.boot.web.client.RestTemplateBuilder;
 import org.springframework.web.client.RestTemplate;
 
-/** Spring Boot 3.1 has no RestClient, and its own customizers. The module spring-cloud tests the other clients. */
+/** Spring Boot 3 has its own customizers. The module spring-cloud tests the other clients. */
 class ListedServicesTest extends ServicesBase {
     @Test
     void aTemplateFromTheBuilderJoins() throws Exception {

@@ -14,7 +14,7 @@ import org.springframework.boot.SpringApplication;
 @Timeout(60)
 class OldBootTest {
     @ParameterizedTest
-    @ValueSource(strings = {"2.7.18", "3.0.13"})
+    @ValueSource(strings = {"2.7.18", "3.4.13"})
     void stopsWithTheReason(String version) throws Exception {
         Stream<String> jars = Stream.concat(Stream.of("target/dependency/spring-boot-" + version + ".jar"),
                 Jvm.classPath().filter(entry -> entry.matches(
@@ -22,7 +22,7 @@ class OldBootTest {
         Process process = Jvm.command(jars, SpringApplication.class.getName(), "--spring.main.sources=java.lang.Object")
                 .start();
         String output = new String(process.getInputStream().readAllBytes(), StandardCharsets.UTF_8);
-        assertTrue(output.contains("needs Spring Boot 3.1 or later, and this application has " + version), output);
+        assertTrue(output.contains("needs Spring Boot 3.5 or later, and this application has " + version), output);
         assertEquals(1, process.waitFor());
     }
 }

@@ -8,6 +8,7 @@ import dev.verdict.spring.VerdictFeign;
 import dev.verdict.testing.TestCluster;
 import feign.Capability;
 import feign.Client;
+import feign.DefaultClient;
 import feign.Feign;
 import feign.FeignException;
 import feign.Param;
@@ -52,7 +53,7 @@ class FeignTest extends ServicesBase {
     private static Shop connectAfterRefusals(int refusals) {
         String closed = "http://127.0.0.1:" + TestCluster.freePort();
         AtomicInteger attempts = new AtomicInteger();
-        Client plain = new Client.Default(null, null);
+        Client plain = new DefaultClient(null, null);
         Client client = (request, options) -> plain.execute(attempts.incrementAndGet() > refusals ? request
                 : Request.create(request.httpMethod(), closed, request.headers(), request.body(), request.charset(),
                         request.requestTemplate()), options);
