@@ -41,7 +41,8 @@
     <grpc.version>1.86.0</grpc.version>
     <gson.version>2.15.0</gson.version>
     <junit.version>6.1.3</junit.version>
-    <mariadb.version>4.0.0</mariadb.version>
+    <!-- As Spring Boot chooses. The client and JTA are tested with the next major version. -->
+    <mariadb.version>3.5.11</mariadb.version>
     <pooled-jms.version>3.2.6</pooled-jms.version>
     <postgresql.version>42.7.15</postgresql.version>
     <!-- The version that gRPC uses. Code from this protoc also runs on Protobuf 4. -->

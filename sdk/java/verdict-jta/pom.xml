@@ -13,6 +13,7 @@
 
   <properties>
     <module.name>verdict.jta</module.name>
+    <mariadb.version>4.0.0</mariadb.version>
   </properties>
 
   <dependencies>

@@ -19,8 +19,6 @@
     <maven.javadoc.skip>true</maven.javadoc.skip>
     <maven.source.skip>true</maven.source.skip>
     <skipTests>false</skipTests>
-    <!-- As this Spring Boot chooses. -->
-    <mariadb.version>3.5.11</mariadb.version>
   </properties>
 
   <dependencyManagement>

@@ -50,6 +50,10 @@ final class SessionConnection {
         if (name.equals("close") || session.isDisconnected() && RESET_CALLS.contains(name)) {
             return null;
         }
+        // The pool sends these hints for each handle. They would start a branch, and a driver may reset the session.
+        if (name.equals("beginRequest") || name.equals("endRequest")) {
+            return null;
+        }
         if (name.equals("getClientInfo") && arguments != null && arguments[0] instanceof String key) {
             return readClientInfo(key, call);
         }

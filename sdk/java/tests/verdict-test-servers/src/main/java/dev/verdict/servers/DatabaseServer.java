@@ -96,8 +96,13 @@ public final class DatabaseServer implements AutoCloseable {
     /** With the user. */
     public String jdbcUrl() {
         URI uri = URI.create(dsn);
+        String withoutTls = switch (kind) {
+            case "mysql" -> "&sslMode=DISABLED";
+            case "mariadb" -> "&sslMode=disable";
+            default -> "";
+        };
         return "jdbc:" + (isPostgres() ? "postgresql" : kind) + "://" + uri.getHost() + ":" + port() + uri.getPath()
-                + "?user=" + uri.getUserInfo() + (kind.equals("mysql") ? "&sslMode=DISABLED" : "");
+                + "?user=" + uri.getUserInfo() + withoutTls;
     }
 
     public XADataSource xaDataSource() throws SQLException {
