@@ -151,7 +151,7 @@ pub(crate) async fn advance<M: StateMachine>(
     let (before, after): (BTreeSet<u64>, _) =
         (current.voter_ids().collect(), change.resulting_voters(current.membership()));
     let learners: BTreeSet<u64> =
-        current.membership().learner_ids().filter(|id| change.remove.contains(&NodeId(*id))).collect();
+        current.membership().non_write_voter_ids().filter(|id| change.remove.contains(&NodeId(*id))).collect();
     if before == after && learners.is_empty() {
         return Ok(ChangeProgress { waiting: None });
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
+use openraft::raft::AppendEntriesRequest;
 use tokio::time::timeout;
 
 use super::lifecycle::Lifecycle;
@@ -11,7 +11,7 @@ use super::replica::DynReplica as _;
 use super::running::Running;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
-use super::wire::{self, Extent, Fetch, FetchReply, ReadIndexReply, WireError};
+use super::wire::{self, AppendReply, Extent, Fetch, FetchReply, ReadIndexReply, WireError};
 use super::{fetch, hello, upkeep};
 use crate::{MessageError, MessageKind, NodeId, ReadError};
 
@@ -71,22 +71,23 @@ pub(crate) async fn handle<M: StateMachine>(
                 replica.peer_logs.record(from, flushed, request.vote.leader_id);
             }
             if is_overtaken(running, &request) {
-                wire::encode(&AppendEntriesResponse::<TypeConfig>::Success)
+                wire::encode(&AppendReply::Success)
             } else if is_heartbeat_behind_sync(running, &request) {
                 let reply =
                     Box::pin(timeout(replica.options.heartbeat / 10, running.raft.append_entries(request))).await;
-                wire::encode(&reply.unwrap_or(Ok(AppendEntriesResponse::Success)).map_err(raft_stopped)?)
+                let reply = reply.ok().transpose().map_err(raft_stopped)?;
+                wire::encode(&reply.map_or(AppendReply::Success, AppendReply::from))
             } else {
-                wire::encode(&running.raft.append_entries(request).await.map_err(raft_stopped)?)
+                wire::encode(&AppendReply::from(running.raft.append_entries(request).await.map_err(raft_stopped)?))
             }
         }
         (MessageKind::Vote, Some(running)) => {
-            let request: VoteRequest<TypeConfig> = wire::decode(&body).map_err(unreadable)?;
+            let request = wire::decode_vote_request(&body, running.store.vote()).map_err(unreadable)?;
             replica.vote_guard.check(request.last_log_id)?;
             wire::encode(&Box::pin(running.raft.vote(request)).await.map_err(raft_stopped)?)
         }
         (MessageKind::PreVote, Some(running)) => {
-            let request: VoteRequest<TypeConfig> = wire::decode(&body).map_err(unreadable)?;
+            let request = wire::decode_vote_request(&body, running.store.vote()).map_err(unreadable)?;
             replica.vote_guard.check(request.last_log_id)?;
             wire::encode(&Box::pin(running.raft.pre_vote(request)).await.map_err(raft_stopped)?)
         }

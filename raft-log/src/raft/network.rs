@@ -15,8 +15,8 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{BasicNode, RaftNetworkFactory};
 use serde::Serialize;
@@ -235,7 +235,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         if self.shared.store.writer.disk_wait() > MAX_DISK_WAIT && !self.shared.peer_logs.are_slow() {
             return Err(RPCError::Unreachable(Unreachable::from_string("the disk of this node hangs")));
         }
@@ -253,13 +253,13 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         };
         // The peer's disk may be as slow as this one. A repeat has later entries too, so its reply would come even later.
         self.append_timeout = next.min(self.shared.append_timeout.max(self.shared.store.writer.disk_latency() * 3));
-        let reply = wire::decode(&reply?).map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
+        let reply: wire::AppendReply = wire::decode(&reply?).map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
         self.shared.peer_logs.record_reply(self.to);
-        let up_to = match &reply {
-            AppendEntriesResponse::Success => request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
-            AppendEntriesResponse::PartialSuccess(up_to) => *up_to,
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        let Some(reply) = reply.into_result(request.prev_log_id, last) else {
+            return Err(RPCError::Network(NetworkError::from_string("a conflict before the first entry")));
         };
+        let up_to = reply.as_ref().ok().copied().flatten();
         if let Some(up_to) = up_to {
             self.shared.peer_logs.record(self.to, up_to, request.vote.leader_id);
         }
@@ -273,7 +273,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         &'s mut self,
         appends: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Sent<BoxStream<'s, Sent<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, Sent<BoxStream<'s, Sent<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {

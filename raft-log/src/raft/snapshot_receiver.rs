@@ -101,7 +101,9 @@ impl<M: StateMachine> SnapshotReceiver<M> {
         if own > last.map(|last| last.index) {
             let append =
                 AppendEntriesRequest { vote: offer.vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-            self.raft.append_entries(append).await.map_err(|e| ReceiveError::Stopped(e.to_string()))?;
+            let reply = self.raft.append_entries(append).await.map_err(|e| ReceiveError::Stopped(e.to_string()))?;
+            // After a conflict the snapshot replaces this log, and a higher vote refuses the snapshot too.
+            reply.ok();
         }
         Ok(())
     }

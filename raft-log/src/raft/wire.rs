@@ -14,6 +14,12 @@ use super::entry_codec;
 use super::types::{LeaderId, LogId, SnapshotMeta, StoredMembers, TypeConfig, Vote};
 use crate::{Identity, NodeId};
 
+mod append_reply;
+mod vote_request;
+
+pub(crate) use append_reply::AppendReply;
+pub(crate) use vote_request::decode_vote_request;
+
 /// The first byte of each body.
 const VERSION: u8 = 2;
 

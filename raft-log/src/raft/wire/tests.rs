@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use openraft::entry::RaftEntry as _;
-use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
 use super::*;
 use crate::MessageKind;
@@ -19,7 +19,6 @@ fn line<T: Serialize + DeserializeOwned>(name: &str, message: T) -> String {
 #[test]
 fn messages_have_the_bytes_of_the_release() {
     use MessageKind as Kind;
-    type AppendReply = AppendEntriesResponse<TypeConfig>;
 
     let id = |index| LogId { leader_id: LeaderId { term: 7, node_id: 2 }, index };
     let (vote, at) = (Vote::new_committed(8, 3), |index| Some(id(index)));
@@ -70,4 +69,20 @@ fn messages_have_the_bytes_of_the_release() {
         Kind::Hello,
     ];
     assert!(kinds.into_iter().map(u32::from).eq(1..=9));
+}
+
+#[test]
+fn a_handover_is_understood_in_both_directions_with_the_release() {
+    let (candidate, leader, other) = (Vote::new(9, 1), Vote::new_committed(8, 3), Vote::new_committed(8, 2));
+    let last_log_id = None::<LogId>;
+    let request = VoteRequest::<TypeConfig> { vote: candidate, last_log_id, leadership_transfer_from: Some(leader) };
+    let bytes = encode(&request).unwrap();
+    assert_eq!(decode_vote_request(&bytes, Some(other)).unwrap(), request);
+
+    let released = (candidate, last_log_id, true);
+    assert_eq!(decode::<(Vote, Option<LogId>, bool)>(&bytes).unwrap(), released);
+    assert_eq!(decode_vote_request(&encode(&released).unwrap(), Some(leader)).unwrap(), request);
+
+    let ordinary = encode(&(candidate, last_log_id, false)).unwrap();
+    assert_eq!(decode_vote_request(&ordinary, Some(leader)).unwrap().leadership_transfer_from, None);
 }
