@@ -35,6 +35,9 @@ def write_workspace(release: Release) -> Path:
     manifest = manifest.replace('path = "../../server",', 'package = "verdict-engine", path = "../../server/engine",')
     members = f'members = ["{release.version}/examples/*"]'
     manifest = re.sub(r"members = \[.*?\]", members, manifest, count=1, flags=re.S)
+    manifest = manifest.replace(
+        "[workspace.lints.cargo]", '[workspace.lints.cargo]\nunused_workspace_dependencies = "allow"'
+    )
     (workspace / "Cargo.toml").write_text(manifest, "utf-8")
     shutil.copy(ROOT / "Cargo.lock", workspace)
     return workspace

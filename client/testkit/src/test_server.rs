@@ -81,7 +81,6 @@ enum Kind {
 
 /// The `main` of `verdict-test-server`, which needs private parts of this crate.
 #[doc(hidden)]
-#[must_use]
 #[tokio::main(flavor = "current_thread")]
 pub async fn run_test_server() -> ExitCode {
     let arguments = Arguments::parse();

@@ -1,7 +1,5 @@
 """Makes the clients of httpx and requests send their calls within the current transaction."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial

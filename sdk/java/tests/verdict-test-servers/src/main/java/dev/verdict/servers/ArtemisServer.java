@@ -55,9 +55,11 @@ public final class ArtemisServer implements AutoCloseable {
     /** Starts the broker, also after {@link #kill}, with the same port and data. */
     public void start() throws IOException, InterruptedException {
         Path log = folder.resolve("log");
+        // The audit log of the Artemis that Spring Boot 3 chooses throws on Java 25.
+        String withoutLogs = "-Dslf4j.provider=org.slf4j.helpers.NOP_FallbackServiceProvider";
         process = new ProcessBuilder(Path.of(System.getProperty("java.home"), "bin", "java").toString(), "-Xmx192m",
-                "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", System.getProperty("java.class.path"),
-                ArtemisServer.class.getName(), url())
+                "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", withoutLogs,
+                "-cp", System.getProperty("java.class.path"), ArtemisServer.class.getName(), url())
                 .directory(folder.toFile()).redirectErrorStream(true).redirectOutput(log.toFile()).start();
         Await.until("Artemis is up", () -> {
             if (!process.isAlive()) {
