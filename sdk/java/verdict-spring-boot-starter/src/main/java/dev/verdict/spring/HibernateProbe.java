@@ -22,8 +22,8 @@ import org.springframework.util.ReflectionUtils;
 
 /** Finds out at the start whether an unknown Hibernate has all that the starter uses. A request would fail later. */
 final class HibernateProbe {
-    private static final String VERSIONS = "6.2 to 7.4";
-    private static final String KNOWN = "(6\\.[2-6]|7\\.[0-4])\\..*";
+    private static final String VERSIONS = "6.6 to 7.4";
+    private static final String KNOWN = "(6\\.6|7\\.[0-4])\\..*";
 
     private record Member(String owner, String name, String descriptor) {
         boolean exists(ClassLoader loader) throws ClassNotFoundException {
@@ -36,7 +36,9 @@ final class HibernateProbe {
                 return Stream.of(type.getDeclaredConstructors())
                         .anyMatch(each -> Type.getConstructorDescriptor(each).equals(descriptor));
             }
-            return Stream.concat(Stream.of(type.getMethods()), Stream.of(ReflectionUtils.getAllDeclaredMethods(type)))
+            // The compiler names an interface as the owner of Object's methods, which reflection does not list for it.
+            return Stream.of(type.getMethods(), ReflectionUtils.getAllDeclaredMethods(type), Object.class.getMethods())
+                    .flatMap(Stream::of)
                     .anyMatch(each -> each.getName().equals(name) && Type.getMethodDescriptor(each).equals(descriptor));
         }
     }

@@ -107,7 +107,7 @@ class StarterTest {
                         "verdict.tls.server-name=" + TestCluster.SERVER_NAME,
                         "verdict.token=" + token,
                         "verdict.datasource.resource=bank",
-                        "verdict.datasources.shop.url=" + shop.jdbcUrl().replace("?user=root", ""),
+                        "verdict.datasources.shop.url=" + shop.jdbcUrl().replace("user=root&", ""),
                         "verdict.datasources.shop.username=root",
                         "verdict.datasources.shop.pool.max-size=3",
                         "verdict.jms.resource=orders")
