@@ -35,8 +35,9 @@ const LATE: Duration = Duration::from_millis(100);
 const PERIOD: Duration = Duration::from_secs(10);
 /// The longest delay of a reply. A slower agent would hold up all applications, so that also ends the period.
 const TIME_LIMIT: Duration = Duration::from_millis(250);
-/// The same for forgotten branches. The caller's own branches wait for the reply, and count as left behind after a second.
-const FORGOTTEN_LIMIT: Duration = Duration::from_millis(700);
+/// The same for forgotten branches. After half a second a caller would give up its attempt, and repeat it at each node while
+/// its own branches keep their locks. Without the settlements in the reply, it polls for them.
+const FORGOTTEN_LIMIT: Duration = Duration::from_millis(400);
 
 /// What the leader has seen of late branches in one database.
 #[derive(Debug, Default)]
