@@ -1,8 +1,8 @@
 //! Sends the leader's heartbeats.
 //!
-//! openraft waits for the reply to a heartbeat only until the next one is due. Without such replies a leader has no lease
-//! and refuses all work, so nodes whose round trips are longer than the interval could not form a majority. Therefore
-//! openraft is given the [`reply_timeout`] as its interval, and the heartbeats are triggered here.
+//! openraft also uses its interval as a time limit: for the handover of a removed leader, and for reporting a heartbeat as
+//! failed. That is too short for distant nodes. Therefore openraft is given the [`reply_timeout`] as its interval, and the
+//! heartbeats are triggered here.
 
 use std::time::Duration;
 

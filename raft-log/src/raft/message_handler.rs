@@ -3,10 +3,8 @@
 use bytes::Bytes;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::AppendEntriesRequest;
-use tokio::time::timeout;
 
 use super::lifecycle::Lifecycle;
-use super::network::MAX_DISK_WAIT;
 use super::replica::DynReplica as _;
 use super::running::Running;
 use super::state_machine::StateMachine;
@@ -72,11 +70,6 @@ pub(crate) async fn handle<M: StateMachine>(
             }
             if is_overtaken(running, &request) {
                 wire::encode(&AppendReply::Success)
-            } else if is_heartbeat_behind_sync(running, &request) {
-                let reply =
-                    Box::pin(timeout(replica.options.heartbeat / 10, running.raft.append_entries(request))).await;
-                let reply = reply.ok().transpose().map_err(raft_stopped)?;
-                wire::encode(&reply.map_or(AppendReply::Success, AppendReply::from))
             } else {
                 wire::encode(&AppendReply::from(running.raft.append_entries(request).await.map_err(raft_stopped)?))
             }
@@ -132,19 +125,4 @@ fn is_overtaken<M: StateMachine>(running: &Running<M>, request: &AppendEntriesRe
     let applied = running.applied().filter(|applied| applied.leader_id == request.vote.leader_id);
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     request.leader_commit < applied && last <= applied && running.store.vote() == Some(request.vote)
-}
-
-/// Whether this node follows the sender, has flushed all that the message names, and waits for a slow sync of later entries.
-/// Raft would answer only after that sync. If all disks are slow, the leader would lose its lease, and refuse all work.
-fn is_heartbeat_behind_sync<M: StateMachine>(running: &Running<M>, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-    let Running { store, options, peer_logs, .. } = running;
-    let waited = store.writer.disk_wait();
-    let is_slow = waited >= options.heartbeat && (waited <= MAX_DISK_WAIT || peer_logs.are_slow());
-    // A log that ends with an entry of the leader has the leader's entries before it.
-    let has_flushed = || {
-        store
-            .flushed()
-            .is_some_and(|last| last.leader_id == request.vote.leader_id && request.prev_log_id <= Some(last))
-    };
-    is_slow && request.entries.is_empty() && has_flushed() && store.vote() == Some(request.vote)
 }
