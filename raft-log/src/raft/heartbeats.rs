@@ -13,8 +13,8 @@ use super::options::Options;
 use super::running::Running;
 use super::state_machine::StateMachine;
 
-/// How long the leader waits for the reply to a heartbeat. openraft accepts hardly more, and waits no longer than
-/// `election_min` for a vote either.
+/// After this time, openraft logs a heartbeat as failed, although a later reply still counts. It waits no longer than
+/// `election_min` for a vote.
 pub(crate) fn reply_timeout(options: &Options) -> Duration {
     options.election_min * 4 / 5
 }
