@@ -192,21 +192,31 @@ impl<'a> Leader<'a> {
     /// Fetches the missing sections of the leader's snapshot and makes it the current snapshot. `None` if the leader
     /// has no snapshot.
     pub(crate) async fn fetch_snapshot(&self, snapshots: &SnapshotStorage) -> Result<Option<LogId>, FetchError> {
-        let Some((meta, sections)) = self.snapshot.clone() else { return Ok(None) };
-        let missing = BTreeSet::from_iter(snapshots.missing(&meta, &sections).await?);
-        for section in sections.iter().filter(|section| missing.contains(&section.id)) {
-            let pace = copy_pace(section.length);
-            let body = fetch_section(self.link, self.node, section).await?;
-            snapshots.store_section(section, body.into()).await?;
-            // The leader's next snapshot removes the other sections, so they cannot wait.
-            if snapshots.files.stays_on_disk(&section.id) {
-                pace.await;
-            }
-        }
-        let last = meta.last_log_id.ok_or(FetchError::UnexpectedReply(self.node))?;
-        snapshots.set_current(meta, sections).await?;
-        Ok(Some(last))
+        let Some(snapshot) = self.snapshot.clone() else { return Ok(None) };
+        copy_snapshot(self.link, self.node, snapshot, snapshots).await.map(Some)
     }
+}
+
+/// Fetches the missing sections of a peer's snapshot and makes it the current snapshot. Returns its last entry.
+pub(crate) async fn copy_snapshot(
+    link: &dyn PeerLink,
+    peer: NodeId,
+    (meta, sections): CurrentSnapshot,
+    snapshots: &SnapshotStorage,
+) -> Result<LogId, FetchError> {
+    let missing = BTreeSet::from_iter(snapshots.missing(&meta, &sections).await?);
+    for section in sections.iter().filter(|section| missing.contains(&section.id)) {
+        let pace = copy_pace(section.length);
+        let body = fetch_section(link, peer, section).await?;
+        snapshots.store_section(section, body.into()).await?;
+        // The peer's next snapshot removes the other sections, so they cannot wait.
+        if snapshots.files.stays_on_disk(&section.id) {
+            pace.await;
+        }
+    }
+    let last = meta.last_log_id.ok_or(FetchError::UnexpectedReply(peer))?;
+    snapshots.set_current(meta, sections).await?;
+    Ok(last)
 }
 
 /// Ends when a large copy may go on after these bytes, so that it leaves the sender's disk and network to the log.

@@ -19,15 +19,16 @@
 use futures_util::future::select_ok;
 
 use super::entry_codec;
-use super::fetch::{FetchError, Leader, fetch_extents, fetch_section};
+use super::fetch::{FetchError, Leader, copy_snapshot, fetch_extents, fetch_section};
 use super::hello;
 use super::log_storage;
 use super::options::Options;
-use super::snapshot_storage::SnapshotStorage;
+use super::snapshot_storage::{CurrentSnapshot, SnapshotStorage};
 use super::start::{OpenedFiles, snapshot_gap};
 use super::types::LogId;
+use super::wire::Extent;
 use crate::files::{LogFiles, Purged, RepairFrom};
-use crate::{PeerLink, Roster, StartError, StateMachine};
+use crate::{NodeId, PeerLink, Roster, StartError, StateMachine};
 
 /// Repairs the files if they are damaged. Retries until it succeeds, the disk fails, or the time is up.
 pub(crate) async fn repair_if_damaged<M: StateMachine>(
@@ -111,7 +112,14 @@ async fn repair_from_leader(
     opened: &mut OpenedFiles,
     link: &dyn PeerLink,
 ) -> Result<(), FetchError> {
-    let leader = Leader::find(fetch_extents(options, roster, link).await, link)?;
+    let extents = fetch_extents(options, roster, link).await;
+    let latest = latest_snapshot(&extents);
+    let leader = match Leader::find(extents, link) {
+        Ok(leader) => leader,
+        // The others may be unable to elect one without this node.
+        Err(_) if replace_snapshot(opened, latest, link).await? => return Ok(()),
+        Err(no_leader) => return Err(no_leader),
+    };
     let kept = match last_readable(&opened.files)? {
         Some(mine) if opened.snapshot_damage.is_none() && leader.has_entry(mine).await? => Some(mine.index),
         _ => None,
@@ -144,6 +152,37 @@ async fn repair_from_leader(
     repair.finish_unchecked()?;
     opened.snapshot_damage = None;
     Ok(())
+}
+
+struct PeerSnapshot {
+    peer: NodeId,
+    snapshot: CurrentSnapshot,
+}
+
+fn latest_snapshot(extents: &[(NodeId, Result<Extent, FetchError>)]) -> Option<PeerSnapshot> {
+    let offers = extents.iter().filter_map(|(peer, extent)| {
+        Some(PeerSnapshot { peer: *peer, snapshot: extent.as_ref().ok()?.snapshot.clone()? })
+    });
+    offers.max_by_key(|offer| offer.snapshot.0.last_log_id)
+}
+
+/// Any snapshot has only committed entries. So with its whole log and a snapshot that is not earlier than its own, a node
+/// has all that it has acknowledged, and needs no leader. Returns whether it has replaced its snapshot.
+async fn replace_snapshot(
+    opened: &mut OpenedFiles,
+    offer: Option<PeerSnapshot>,
+    link: &dyn PeerLink,
+) -> Result<bool, FetchError> {
+    let Some(PeerSnapshot { peer, snapshot }) = offer.filter(|_| opened.files.log.damage().is_none()) else {
+        return Ok(false);
+    };
+    let Some((own, _)) = opened.snapshots.incomplete().await? else { return Ok(false) };
+    if snapshot.0.last_log_id < own.last_log_id {
+        return Ok(false);
+    }
+    copy_snapshot(link, peer, snapshot, &opened.snapshots).await?;
+    opened.snapshot_damage = snapshot_gap(&opened.files, &opened.snapshots);
+    Ok(opened.snapshot_damage.is_none())
 }
 
 fn last_readable(files: &LogFiles) -> Result<Option<LogId>, FetchError> {

@@ -96,7 +96,7 @@ async fn ask<M: StateMachine>(running: &Running<M>, peer: NodeId) -> io::Result<
                     snapshots.remove(section.clone()).await?;
                     return Err(io::Error::other(format!(
                         "section {id} is damaged, and has expired at node {peer}: start this node again, and it copies \
-                         the leader's snapshot"
+                         a later snapshot"
                     )));
                 }
                 Ok(_) => {}
