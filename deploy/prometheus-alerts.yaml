@@ -71,6 +71,11 @@ groups:
         for: 1m
         annotations:
           summary: "A following backup is down or behind, so a restore would lose more work. Its log has the cause."
+      - alert: VerdictDatabaseBackupMissing
+        expr: "max by (resource) (verdict_database_last_dump_timestamp_seconds > verdict_database_last_point_timestamp_seconds or verdict_database_last_point_timestamp_seconds) > 0 < time() - 26 * 3600"
+        for: 0m
+        annotations:
+          summary: "A database has had no dump and no point for 26 hours. The last `verdict point` has printed why."
       - alert: VerdictRestoreOpen
         expr: "max(verdict_restore_open) > 0"
         for: 30m

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -146,6 +147,14 @@ class Points(Operated):
         manifest = self.ask(*arguments, *flags, *([] if IS_FULL else ["--attempts=30"]))
         self.assertEqual(json.loads((folder / "manifest.json").read_text()), manifest)
         return folder, manifest
+
+    def wrap(self, name, program, script, path=None):
+        """Runs shell commands before the real program, but not for the checks. Returns the flag."""
+        (folder := self.files / f"programs-{name}").mkdir(exist_ok=True)
+        cases = f'case "$*" in *--version*|*--where=0*|*--no-blobs*) ;; *) {script} ;; esac'
+        (folder / program).write_text(f'#!/bin/sh\n{cases}\nexec {shutil.which(program, path=path)} "$@"\n')
+        (folder / program).chmod(0o755)
+        return f"--programs={name}={folder}"
 
     def try_restore(self, folder, urls, *flags):
         for name, url in urls.items():

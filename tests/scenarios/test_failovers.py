@@ -19,6 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
+import points  # noqa: F401 - finds the programs of MySQL
 import psycopg
 import pymysql
 import replicated
@@ -47,16 +48,16 @@ class Failovers(Operated):
     def begin(self, *settings):
         stack = self.enterContext(contextlib.ExitStack())
         self.bank, self.shop = self.kind(stack), replicated.Postgres(stack)
-        folder, self.http = (
+        self.files, self.http = (
             Path(stack.enter_context(tempfile.TemporaryDirectory())),
             free_ports(3),
         )
         # Only a busy machine would cause an election.
         lines = ['log.election_max = "2s"', *settings]
         for name, database in (("bank", self.bank), ("shop", self.shop)):
-            (folder / name).write_text(database.url)
+            (self.files / name).write_text(database.url)
             lines += [f'resources.{name} = "{database.url.split(":")[0]}"']
-            lines += [f'databases.{name}.dsn_file = "{folder / name}"']
+            lines += [f'databases.{name}.dsn_file = "{self.files / name}"']
         self.found(*lines)
         self.wait_for_sweep()
 
@@ -295,8 +296,7 @@ class FormerServer(Failovers):
 
         self.bank.promote(replica)
         self.bank.lead_to(replica)
-        # Its connections lead to the former server, which keeps running.
-        self.ask("cluster", "transfer-leader")
+        # The leader's connections lead to the former server, which keeps running.
         wait_for("the losses are listed", lambda: self.metric("lost_commits"))
         for name, driver in drivers.items():
             with self.subTest(name):
@@ -325,7 +325,6 @@ class FormerServer(Failovers):
 
         # Only an admin lets the cluster return to a server that lacks this commit.
         self.bank.lead_to(former)
-        self.ask("cluster", "transfer-leader")
         wait_for("doctor notices", lambda: "a server that has been replaced" in self.doctor())
         self.assertRaisesRegex(verdict.Aborted, "has been replaced", self.transfer)
         self.command(
@@ -335,10 +334,56 @@ class FormerServer(Failovers):
         wait_for("it is listed", lambda: key in str(self.ask("resource", "losses")))
         self.transfer()
 
+    def dump(self, *flags):
+        """Returns the arguments."""
+        return ["point", "dump", "bank", "shop", "--config=1.toml", f"--to={self.files / str(uuid.uuid4())}", *flags]
+
+    def test_a_new_connection_commits_at_once_after_the_address_has_moved(self):
+        self.begin()
+        self.transfer()
+        replica = self.take_backup()
+        lost = self.transfer()
+        self.bank.promote(replica)
+        self.bank.lead_to(replica)
+        self.transfer(client=self.connect())
+        self.wait_for_list([lost])
+        self.assert_refused("bank has lost commits that are not repaired", *self.dump())
+        self.confirm()
+        self.ask(*self.dump())
+
+    def test_a_former_primary_that_is_listed_first_is_skipped(self):
+        self.begin()
+        former, replica = self.bank.primary, self.take_backup()
+        with self.needing_nobody():
+            self.bank.promote(replica)
+            self.bank.lead_to(replica)
+        kept = self.transfer()
+        both = f"127.0.0.1:{former.port},127.0.0.1:{replica.port}"
+        (self.files / "bank").write_text(self.bank.url.replace(f"127.0.0.1:{self.bank.address.port}", both))
+        for _ in FOUNDERS:
+            self.ask("cluster", "transfer-leader")
+            self.wait_for_sweep()
+            self.transfer(client=self.connect())
+        self.assertEqual((self.listed(), self.metric("identity_unconfirmed")), ((set(), set()), 0))
+        self.assertIn(kept, self.bank.rows())
+        self.assert_refused("leads to another database", *self.dump())
+        (self.files / "right").write_text(self.bank.url)
+        self.ask(*self.dump(f"--dsn-file=bank={self.files / 'right'}"))
+
+        # Without the right server, the nodes reach the former one. Nobody gets its dump either.
+        replica.stop()
+        wait_for("doctor notices", lambda: "a server that has been replaced" in self.doctor())
+        self.assert_refused("is not confirmed", *self.dump("--attempts=1"))
+
 
 @only_in_full
 class FormerMariaDb(FormerServer):
     kind = replicated.MariaDb
+
+
+@only_in_full
+class FormerMysql(FormerServer):
+    kind = replicated.Mysql
 
 
 class Restores(Failovers):

@@ -3,7 +3,6 @@
 Usage: python test_points.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
-import json
 import random
 import re
 import shutil
@@ -11,6 +10,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import unittest
@@ -20,10 +20,9 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import points
-from drivers.spread import connect
 from fixtures import LIMIT, start
-from points import IS_FULL, MYSQL_PROGRAMS, PASSWORD, PRODUCTS, contents, moved, prepared, sql, url_of, wait_for
-from servers import BINARY, Server
+from points import IS_FULL, PASSWORD, PRODUCTS, contents, moved, prepared, sql, url_of, wait_for
+from servers import BINARY, Server, start_pgbouncer
 
 only_in_full = unittest.skipUnless(IS_FULL, "only a full run has it")
 WITH_BINARY_LOGS = ("shop", "depot", "stock")
@@ -54,14 +53,6 @@ class Points(points.Points):
             if any(branch["time_us"] < point["time_us"] for branch in point["prepared"]):
                 return folder, manifest
         self.fail("no point had a prepared branch")
-
-    def wrap(self, name, program, script, path=None):
-        """Runs shell commands before the real program, but not for the checks. Returns the flag."""
-        (folder := self.files / f"programs-{name}").mkdir(exist_ok=True)
-        cases = f'case "$*" in *--version*|*--where=0*|*--no-blobs*) ;; *) {script} ;; esac'
-        (folder / program).write_text(f'#!/bin/sh\n{cases}\nexec {shutil.which(program, path=path)} "$@"\n')
-        (folder / program).chmod(0o755)
-        return f"--programs={name}={folder}"
 
     def switch_to(self, copies):
         for name, url in copies.items():
@@ -194,51 +185,47 @@ class Points(points.Points):
             self.assertEqual(contents(copy[name]), contents(original))
             sql(original, "DROP DATABASE beside")
 
-    def test_a_replay_finds_an_old_branch_and_names_what_it_lacks(self):
-        self.begin("shop")
-        admin = self.servers["mariadb"].url
-        with connect(self.urls["shop"]) as db, connect(self.urls["shop"]) as other:
-            for statement in ("XA START %s", "INSERT INTO note VALUES (%s)", "XA END %s", "XA PREPARE %s"):
-                other.cursor().execute(statement, ["aborted"])
-                sql(admin, "FLUSH BINARY LOGS")
-                db.cursor().execute(statement, ["old"])
-            oldest = self.files / "logs-shop" / sql(admin, "SHOW MASTER STATUS")[0][0]
-            sql(admin, *["FLUSH BINARY LOGS"] * 3)
-            folder, _ = self.take("dump")
-            db.cursor().execute("XA COMMIT 'old'")
-            other.cursor().execute("XA ROLLBACK 'aborted'")
-        sql(admin, "UPDATE shop.counter SET notes = 1")
-        copy = self.create_databases(self.spares, ["shop"])
-        replay = [folder, copy, "--to-end", *self.copy_binary_logs("shop")]
-        oldest.unlink()
-        self.assert_not_restored("add the file before it", *replay)
-        self.copy_binary_logs("shop")
-        messages = self.try_restore(*replay).stderr
-        self.assertRegex(messages, r"the statement at \S+/log.\d+:\d+ names this database")
-        self.assertRegex(messages, r"the log ends in \S+ at 20\d\d-\d\d-\d\d +\d+:.* went on in log.\d+, which is not")
-        self.assertEqual(sql(copy["shop"], "SELECT id FROM note"), [("old",)])
-        self.assert_not_restored("name an empty one", folder, copy)
-        (folder / "shop.sql").write_text("-- cut short")
-        self.assert_not_restored("has 12 bytes", folder, copy)
+    def test_a_point_that_misses_the_archive_fails(self):
+        archive = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        archive.chmod(0o777)
+        settings = "archive_mode=on", f"archive_command=test ! -e {archive}/full && sleep 1 && cp %p {archive}/%f"
+        self.servers = self.servers | {"postgres": self.enterContext(Server("postgres", *settings))}
+        self.begin("bank")
+        lsn = self.take("create")[1]["databases"]["bank"]["lsn"]
+        ((segment,),) = sql(self.urls["bank"], f"SELECT pg_walfile_name('{lsn}')")
+        self.assertTrue((archive / segment).exists())
+        (archive / "full").touch()
+        folder, arguments = self.arguments("create")
+        self.assert_refused("the archive fails", *arguments)
+        self.assertFalse(folder.exists())
+        self.assertEqual(sum("log positions" in record["action"] for record in self.ask("audit")), 1)
 
-    def test_commits_around_the_snapshot_take_effect_once(self):
-        self.begin("shop", "stock")
-        sql(self.urls["stock"], "CREATE TABLE keyless (id int)")
-        client = f"{MYSQL_PROGRAMS}/mysql --no-defaults -uapp -h127.0.0.1 -P{self.servers['mysql'].port} stock"
-        writes = f'{client} -e "INSERT INTO note VALUES (UUID()); INSERT INTO keyless VALUES (1)"'
-        folder, manifest = self.take("dump", self.wrap("stock", "mysqldump", writes, MYSQL_PROGRAMS))
-        # As if MariaDB had logged this commit before the snapshot, and shown it only afterwards.
-        self.write()
-        log = manifest["databases"]["shop"]["binary_log"]
-        ((file, position, *_),) = sql(self.urls["shop"], "SHOW MASTER STATUS")
-        end = {"file": file, "position": position}
-        log |= end | {"snapshot_between": [{"file": log["file"], "position": 4}, end]}
-        (folder / "manifest.json").write_text(json.dumps(manifest))
-        copies = self.create_databases(self.spares, self.urls)
-        done = self.try_restore(folder, copies, "--to-end", *self.copy_binary_logs(*self.urls))
-        self.assertEqual(re.findall("warning: changes of (.*?),", done.stderr), ["`stock`.`keyless`"], done)
-        for name, url in copies.items():
-            self.assertEqual(contents(url), contents(self.urls[name]), done)
+    def test_no_dump_is_taken_or_loaded_through_a_pooler(self):
+        self.begin("bank")
+        (self.files / "pooled").write_text(start_pgbouncer(self.stack, self.urls["bank"]))
+        self.assert_refused("through a pooler", *self.arguments("dump")[1], f"--dsn-file=bank={self.files}/pooled")
+        copy = self.create_databases(self.spares, ["bank"])["bank"]
+        self.assert_not_restored("through a pooler", self.take("dump")[0], {"bank": start_pgbouncer(self.stack, copy)})
+
+    def test_commits_do_not_wait_while_mariadb_reads_its_binary_log(self):
+        """The program reports its snapshot only after that, and here only after a commit."""
+        self.servers = self.servers | {"mariadb": self.enterContext(Server("mariadb", "log-bin=log", "sync-binlog=1"))}
+        sql(self.servers["mariadb"].url, f"GRANT ALL ON *.* TO app IDENTIFIED BY '{PASSWORD}'")
+        self.begin("bank", "shop")
+        filler = ["CREATE TABLE filler (text longtext)", "SET binlog_format = ROW"]
+        sql(self.urls["shop"], *filler, *["INSERT INTO filler VALUES (REPEAT('x', 1e7))"] * 30, "DROP TABLE filler")
+        started, committed, messages = (self.files / it for it in ("started", "committed", "messages"))
+        dump = f'touch {started}; {shutil.which("mariadb-dump")} "$@" 2> {messages}'
+        late = f"{dump}; until [ -e {committed} ]; do sleep 0.05; done; cat {messages} >&2; exit"
+        with ThreadPoolExecutor() as pool:
+            taken = pool.submit(self.take, "dump", self.wrap("shop", "mariadb-dump", late), "--max-pause=5s")
+            wait_for("commits are paused", started.exists)
+            self.write()
+            committed.touch()
+        folder, manifest = taken.result()
+        self.assertEqual(manifest["attempts"], 1)
+        self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
+        self.assertEqual(len(self.assert_agree(copies)), 1)
 
     @only_in_full
     def test_servers_that_others_have_recovered(self):

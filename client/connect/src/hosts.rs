@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, error::Error, fmt, iter, net::IpAddr, sync::Arc
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::ConnectError;
+use crate::{ConnectError, replaced::Skipped};
 
 pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 
@@ -26,7 +26,10 @@ pub(crate) fn is_local(host: &str) -> bool {
 /// Remembers silent hosts and tries them last. So a caller that gives up before a host's time limit still reaches the
 /// next host when it retries.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Dialer(Arc<Mutex<BTreeMap<String, Instant>>>);
+pub(crate) struct Dialer {
+    silent: Arc<Mutex<BTreeMap<String, Instant>>>,
+    pub(crate) skipped: Skipped,
+}
 
 impl Dialer {
     pub(crate) async fn first_of<H: fmt::Display, T, F: Future<Output = Result<T, Failure>>>(
@@ -35,8 +38,8 @@ impl Dialer {
         limit: Duration,
         connect: impl Fn(H) -> F,
     ) -> Result<T, ConnectError> {
-        self.0.lock().retain(|_, since| since.elapsed() < SILENT_FOR);
-        hosts.sort_by_cached_key(|host| self.0.lock().get(&host.to_string()).copied());
+        self.silent.lock().retain(|_, since| since.elapsed() < SILENT_FOR);
+        hosts.sort_by_cached_key(|host| self.silent.lock().get(&host.to_string()).copied());
         let mut failures = Vec::new();
         for host in hosts {
             let mut attempt = Attempt { dialer: self, host: host.to_string(), began: Instant::now(), answered: false };
@@ -68,7 +71,7 @@ struct Attempt<'a> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if !self.answered && self.began.elapsed() >= SILENT_AFTER {
-            self.dialer.0.lock().insert(self.host.clone(), Instant::now());
+            self.dialer.silent.lock().insert(self.host.clone(), Instant::now());
         }
     }
 }

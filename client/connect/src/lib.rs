@@ -18,11 +18,15 @@ pub mod mysql;
 mod parameters;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+mod replaced;
 mod secret;
 #[cfg(all(test, feature = "mysql", feature = "postgres"))]
 mod tests;
 pub mod tls;
 
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+pub use self::replaced::ReplacedServers;
 pub use error::ConnectError;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 #[doc(hidden)]

@@ -11,7 +11,7 @@ use mysql_async::{Conn, DriverError, Error, IoError, Opts, prelude::Queryable as
 use self::plan::{Host, Mode, Plan};
 pub use self::pool::Pool;
 use crate::{
-    ConnectError, Secret,
+    ConnectError, ReplacedServers, Secret,
     hosts::{Dialer, Failure, root_cause},
 };
 
@@ -58,13 +58,25 @@ impl Connector {
         options.user().is_none().then_some("user").or(options.db_name().is_none().then_some("database"))
     }
 
+    /// Of several hosts, these are used only if no other one answers.
+    #[doc(hidden)]
+    pub fn skip_servers(&self, servers: ReplacedServers) {
+        self.dialer.skipped.set(servers);
+    }
+
     /// Connects. Of several hosts, it uses the first that is not read-only.
     pub async fn connect(&self) -> Result<Conn, ConnectError> {
         let plan = self.read_plan()?;
         if let Some(host) = plan.unprotected_host().filter(|_| self.refuses_unprotected) {
             return Err(ConnectError::parameter("ssl-mode", format!("must require TLS for {host}")));
         }
-        self.dialer.first_of(plan.hosts.clone(), plan.timeout, |host| connect_to(&plan, host)).await
+        let (plan, replaced) = (&*plan, self.dialer.skipped.among(plan.hosts.len()));
+        let find =
+            |skipped| self.dialer.first_of(plan.hosts.clone(), plan.timeout, move |it| connect_to(plan, it, skipped));
+        match find(replaced.as_ref()).await {
+            Err(_) if replaced.is_some() => find(None).await,
+            result => result,
+        }
     }
 
     fn read_plan(&self) -> Result<Arc<Plan>, ConnectError> {
@@ -97,7 +109,7 @@ impl From<Opts> for Connector {
     }
 }
 
-async fn connect_to(plan: &Plan, host: Host) -> Result<Conn, Failure> {
+async fn connect_to(plan: &Plan, host: Host, skipped: Option<&ReplacedServers>) -> Result<Conn, Failure> {
     let mut connection = match Conn::new(host.0.clone()).await {
         // The server counts the abandoned handshake towards `max_connect_errors`. The login resets that count.
         Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if !plan.requires_tls() => {
@@ -111,6 +123,12 @@ async fn connect_to(plan: &Plan, host: Host) -> Result<Conn, Failure> {
     };
     if plan.hosts.len() > 1 && !is_writable(&mut connection).await? {
         return Err("the server is read_only".into());
+    }
+    if let Some(ReplacedServers { name_query, names }) = skipped
+        && connection.query_first(name_query).await?.is_some_and(|name| names.contains(&name))
+    {
+        connection.disconnect().await?;
+        return Err("the server has been replaced".into());
     }
     Ok(connection)
 }

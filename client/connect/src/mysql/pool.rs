@@ -69,6 +69,16 @@ impl Pool {
         }
     }
 
+    /// None for a pool of the driver.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn connector(&self) -> Option<&Connector> {
+        match &self.0 {
+            Kind::Fixed(_) => None,
+            Kind::Following(following) => Some(&following.connector),
+        }
+    }
+
     /// Makes the next call look for a host again. Call it when the server has become read-only.
     pub fn forget_host(&self) {
         if let Kind::Following(following) = &self.0 {

@@ -27,7 +27,7 @@ use self::{
     plan::{Host, Mode, Plan, Target},
 };
 use crate::{
-    ConnectError, Secret,
+    ConnectError, ReplacedServers, Secret,
     hosts::{Dialer, Failure, default_timeout, is_local, root_cause},
     tls::{Tls, Verify},
 };
@@ -68,11 +68,24 @@ impl Connector {
         Self { refuses_unprotected: true, ..self }
     }
 
-    /// Reads the secret, and returns when it was last found changed. Older connections may lead to another server.
+    /// Reads the secret, and returns when it was last found changed, or its address moved. Older connections may lead to
+    /// another server.
     #[doc(hidden)]
     #[must_use]
     pub fn changed_at(&self) -> Option<Instant> {
-        self.changes.last(self.secret.as_ref()?)
+        self.changes.last(self.secret.as_ref())
+    }
+
+    /// Records that the same connection string leads to another server now.
+    #[doc(hidden)]
+    pub fn record_move(&self) {
+        self.changes.record_move();
+    }
+
+    /// Of several hosts, these are used only if no other one answers.
+    #[doc(hidden)]
+    pub fn skip_servers(&self, servers: ReplacedServers) {
+        self.dialer.skipped.set(servers);
     }
 
     /// A host on another machine for which `sslmode=allow` or `prefer` lets the network decide about TLS.
@@ -132,9 +145,13 @@ impl Connector {
             hosts.sort_by_cached_key(|host| random.hash_one(host.to_string()));
         }
         let (plan, tls, limit) = (&*plan, &tls, plan.timeout.unwrap_or(default_timeout(hosts.len())));
-        let find = |target| self.dialer.first_of(hosts.clone(), limit, move |host| connect_to(plan, host, tls, target));
-        match find(plan.target).await {
-            Err(_) if plan.target == Target::PreferStandby => find(Target::Any).await,
+        let replaced = self.dialer.skipped.among(hosts.len());
+        let find = |target, skipped| {
+            self.dialer.first_of(hosts.clone(), limit, move |host| connect_to(plan, host, tls, target, skipped))
+        };
+        match find(plan.target, replaced.as_ref()).await {
+            Err(_) if plan.target == Target::PreferStandby => find(Target::Any, None).await,
+            Err(_) if replaced.is_some() => find(plan.target, None).await,
             result => result,
         }
     }
@@ -179,6 +196,7 @@ async fn connect_to(
     host: Host,
     tls: &MakeRustlsConnect,
     target: Target,
+    skipped: Option<&ReplacedServers>,
 ) -> Result<(Client, Connection), Failure> {
     let mut config = plan.config_for(&host)?;
     let (first, second) = match plan.mode {
@@ -198,15 +216,25 @@ async fn connect_to(
         (result, _) => result?,
     };
     if let Some((query, expected, otherwise)) = target.check() {
-        let reply = tokio::select! {
-            reply = client.simple_query(query) => reply?,
-            _ = &mut connection => return Err("the server closed the connection".into()),
-        };
+        let reply = ask(&client, &mut connection, query).await?;
         if !has_value(&reply, expected) {
             return Err(format!("target_session_attrs: {otherwise}").into());
         }
     }
+    if let Some(ReplacedServers { name_query, names }) = skipped {
+        let reply = ask(&client, &mut connection, name_query).await?;
+        if names.iter().any(|name| has_value(&reply, name)) {
+            return Err("the server has been replaced".into());
+        }
+    }
     Ok((client, connection))
+}
+
+async fn ask(client: &Client, connection: &mut Connection, query: &str) -> Result<Vec<SimpleQueryMessage>, Failure> {
+    tokio::select! {
+        reply = client.simple_query(query) => Ok(reply?),
+        _ = connection => Err("the server closed the connection".into()),
+    }
 }
 
 fn has_value(reply: &[SimpleQueryMessage], expected: &str) -> bool {

@@ -1,5 +1,6 @@
 //! Implements [`XaDatabase`] for MariaDB and MySQL.
 
+mod address;
 mod failovers;
 mod probes;
 mod sessions;
@@ -29,13 +30,18 @@ use super::{
         },
         xa::{
             BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, Severity, XaDatabase, XaOutcome,
-            failovers::Failovers, finding_for, sessions::Sessions, while_running,
+            address::{Address, LastLogin},
+            failovers::Failovers,
+            finding_for,
+            sessions::Sessions,
+            while_running,
         },
     },
     ConnectorPool,
     errors::{LOCK_WAIT_TIMEOUT, error_code, unavailable},
     evidence::{EvidenceTable, SWEEP_BATCH},
     identity,
+    keys::check_keys,
     name::{XaName, branch_of},
     pools::{DsnError, parse, pool_with},
     settings::Settings,
@@ -50,6 +56,7 @@ pub struct Database {
     sweeps: Arc<Mutex<SweepTimes>>,
     known: Arc<Mutex<sessions::Known>>,
     sighting: Arc<Mutex<Option<failovers::Sighting>>>,
+    last_login: Arc<LastLogin>,
 }
 
 /// When old evidence was and will be deleted.
@@ -79,7 +86,14 @@ impl Database {
     /// As [`Self::new`], with a pool from [`pool_with`].
     #[must_use]
     pub fn with_pool(resource: ResourceName, pool: ConnectorPool) -> Self {
-        Self { resource, pool, sweeps: Arc::default(), known: Arc::default(), sighting: Arc::default() }
+        Self {
+            resource,
+            pool,
+            sweeps: Arc::default(),
+            known: Arc::default(),
+            sighting: Arc::default(),
+            last_login: Arc::default(),
+        }
     }
 
     /// Uses the database of a URL, with a pool of its own.
@@ -260,6 +274,10 @@ impl XaDatabase for Database {
         .await
     }
 
+    fn address(&self) -> Option<&dyn Address> {
+        Some(self)
+    }
+
     fn sessions(&self) -> Option<&dyn Sessions> {
         Some(self)
     }
@@ -315,6 +333,8 @@ impl XaDatabase for Database {
             }
             let engines = check_engines(&mut connection).await;
             findings.extend(engines.map_err(|error| unavailable("can't list the database's tables", error))?);
+            let keys = check_keys(&mut connection).await;
+            findings.extend(keys.map_err(|error| unavailable("can't list the database's keys", error))?);
             // Only a user with the privilege `PROCESS` sees the sessions of replicas.
             let replicas = "SELECT 1 FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%'";
             let replica = connection.query_first::<u8, _>(replicas).await;

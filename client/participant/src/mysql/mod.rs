@@ -40,6 +40,7 @@ mod adapter;
 mod database;
 mod evidence;
 mod identity;
+mod keys;
 mod pools;
 mod statements;
 pub mod table;

@@ -1,5 +1,6 @@
 //! Implements [`XaDatabase`] for PostgreSQL.
 
+mod address;
 mod failovers;
 mod sessions;
 mod surroundings;
@@ -17,13 +18,14 @@ use deadpool_postgres::Pool;
 use parking_lot::Mutex;
 use tokio::{sync::OnceCell, time::timeout};
 use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
+use verdict_connect::postgres::Connector;
 use verdict_types::{ClusterId, Outcome, ResourceName};
 
 use super::{
     gid::{Gid, branch_of, prefix},
     incarnation,
     lease::Lease,
-    pools::{DsnError, pool},
+    pools::{DsnError, pool, pool_with},
 };
 use crate::{
     NotAnswered,
@@ -36,7 +38,11 @@ use crate::{
     },
     xa::{
         BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, Severity, XaDatabase, XaOutcome,
-        failovers::Failovers, finding_for, finding_for_waits, sessions::Sessions, sql_verb, while_running,
+        address::{Address, LastLogin},
+        failovers::Failovers,
+        finding_for, finding_for_waits,
+        sessions::Sessions,
+        sql_verb, while_running,
     },
 };
 
@@ -45,6 +51,9 @@ use crate::{
 pub struct Database {
     resource: ResourceName,
     pool: Pool,
+    /// That of the pool, if it is known.
+    connector: Option<Connector>,
+    last_login: Arc<LastLogin>,
     sightings: Arc<Mutex<failovers::Sightings>>,
     has_notable_sessions: Arc<AtomicBool>,
     /// Some admins revoke that, and the scan must not fail because of it.
@@ -59,11 +68,23 @@ impl Database {
         Self {
             resource,
             pool,
+            connector: None,
+            last_login: Arc::default(),
             sightings: Arc::default(),
             has_notable_sessions: Arc::default(),
             may_list_sessions: Arc::default(),
             is_pooled: Arc::default(),
         }
+    }
+
+    /// Has its own pool, which can follow the connector's address.
+    ///
+    /// # Errors
+    /// [`DsnError`]
+    #[doc(hidden)]
+    pub fn with_connector(resource: ResourceName, connector: Connector, connections: usize) -> Result<Self, DsnError> {
+        let pool = pool_with(connector.clone(), connections)?;
+        Ok(Self { connector: Some(connector), ..Self::new(resource, pool) })
     }
 
     /// Uses the database of a connection string, with its own [`pool`].
@@ -167,6 +188,10 @@ impl XaDatabase for Database {
     }
 
     fn failovers(&self) -> Option<&dyn Failovers> {
+        Some(self)
+    }
+
+    fn address(&self) -> Option<&dyn Address> {
         Some(self)
     }
 

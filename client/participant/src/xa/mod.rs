@@ -9,6 +9,8 @@
 //! [`XaDatabase`] has one implementation for each kind of database. [`Agent`] makes a
 //! [`ResourceManager`](crate::ResourceManager) of it. This module uses no database driver.
 
+#[doc(hidden)]
+pub mod address;
 mod agent;
 #[cfg(feature = "driver")]
 mod cluster;
@@ -267,6 +269,12 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// What it has kept of a former server, if it can tell.
     #[doc(hidden)]
     fn failovers(&self) -> Option<&dyn failovers::Failovers> {
+        None
+    }
+
+    /// Where its new connections lead, if it opens them itself.
+    #[doc(hidden)]
+    fn address(&self) -> Option<&dyn address::Address> {
         None
     }
 

@@ -88,7 +88,7 @@ pub(super) struct BinaryLog {
     pub(super) snapshot_between: [Position; 2],
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) file: String,
     pub(super) position: u64,

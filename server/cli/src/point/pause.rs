@@ -111,6 +111,13 @@ impl Pauser {
         let products = captured?;
         refuse(&resumed.obstacle)?;
 
+        for (Member { database, .. }, (_, found)) in members.iter().zip(&before) {
+            if let Some(recorded) = paused.identities.get(database.name.as_str()).filter(|it| *it != found) {
+                let why =
+                    format!("the connection leads to the server {found}, and the cluster has recorded {recorded}");
+                return Err(failed(why).at(&database.name));
+            }
+        }
         if self.identify_all(members).await? != before {
             return Err(failed("a database has changed its server"));
         }

@@ -79,6 +79,12 @@ impl Running {
         Ok(Self { name, child, has_snapshot, messages })
     }
 
+    /// Whether `mysqldump --verbose` runs, and has not reported its transaction yet.
+    pub(super) fn is_starting(&self) -> bool {
+        let has_ended = self.has_snapshot.has_changed().is_err();
+        !has_ended && !*self.has_snapshot.borrow()
+    }
+
     /// Waits until `mysqldump --verbose` has started its transaction.
     pub(super) async fn wait_for_snapshot(mut self) -> Result<Self> {
         if self.has_snapshot.wait_for(|has| *has).await.is_ok() {

@@ -13,7 +13,8 @@ use super::{
     database::{Connector, Database, Named, ProgramArgs, check_names, parse_named, parse_resource, value_for},
     error::{Result, invalid},
     manifest::{Entry, Manifest, Product},
-    mysql, postgres, report,
+    mysql::{self, ReplayRequest},
+    postgres, report,
     take::describe_sagas,
 };
 
@@ -40,6 +41,9 @@ pub(crate) struct Restore {
     /// A resource whose binary log you have replayed up to the point yourself, as after a physical backup.
     #[arg(long, value_name = "RESOURCE", value_parser = parse_resource, conflicts_with = "to_end")]
     replayed: Vec<ResourceName>,
+    /// Replay the binary logs even if that might give other rows than the original had. Warnings name the changes.
+    #[arg(long, requires = "binary_logs")]
+    allow_differences: bool,
     #[command(flatten)]
     programs: ProgramArgs,
     /// Output format.
@@ -105,19 +109,35 @@ impl Restore {
     async fn plan_mysql<'a>(&self, server: mysql::Server, point: &'a Manifest, entry: &Entry) -> Result<Work<'a>> {
         let name = &server.database.name.clone();
         let is_replayed = self.replayed.contains(name);
+        let (cluster, allows_differences) = (point.cluster_id()?, self.allow_differences);
         match (entry.dump.is_some(), value_for(name, &self.binary_logs), &self.base) {
             (true, None, None) if !self.to_end && !is_replayed => {
                 mysql::plan_load(server, entry, &self.from, None).await
             }
             (true, Some(logs), None) if self.to_end => {
-                let replay = mysql::Replay::plan(&server, point.cluster_id()?, logs, entry, None).await?;
+                let request = ReplayRequest {
+                    cluster,
+                    logs,
+                    base: entry,
+                    base_folder: &self.from,
+                    point: None,
+                    allows_differences,
+                };
+                let replay = mysql::Replay::plan(&server, request).await?;
                 mysql::plan_load(server, entry, &self.from, Some(replay)).await
             }
             (false, Some(logs), Some(folder)) if !is_replayed => {
                 let base = Manifest::read(folder)?;
                 let dumped = base.entry(name)?;
-                dumped.find_dump(folder)?;
-                let replay = mysql::Replay::plan(&server, point.cluster_id()?, logs, dumped, Some(entry)).await?;
+                let request = ReplayRequest {
+                    cluster,
+                    logs,
+                    base: dumped,
+                    base_folder: folder,
+                    point: Some(entry),
+                    allows_differences,
+                };
+                let replay = mysql::Replay::plan(&server, request).await?;
                 mysql::plan_load(server, dumped, folder, Some(replay)).await
             }
             (false, None, _) if is_replayed => mysql::plan_rollback(server, point).await,

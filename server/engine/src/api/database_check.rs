@@ -43,7 +43,11 @@ impl LeaderCall for CheckDatabaseRequest {
         }
         let given = Location { database: self.database, server: self.server, ignores_case: false, login: self.login };
         Ok(match ResourceKind::parse(&api.address_of(&resource)?) {
-            ResourceKind::Database { .. } => match api.locate(&resource).await? {
+            ResourceKind::Database { .. } => match api.locate_afresh_unless(&resource, &given).await? {
+                // The application may well be right.
+                Ok(own) if own.location.server != given.server && api.former_server(&resource).is_some() => {
+                    unchecked(format!("the leader reaches a former server of {resource}: see `verdict doctor`"))
+                }
                 Ok(own) => match own.find_mismatch(&resource, &given) {
                     Some(text) => mismatch(text),
                     None => {
@@ -81,6 +85,23 @@ impl Call<'_> {
                 "there is no resource {resource}: `verdict resource list` shows them, `verdict resource add` adds one"
             ))
         })
+    }
+
+    /// The application's connection may be newer than the leader's, and the address may have moved in between.
+    async fn locate_afresh_unless(
+        &self,
+        resource: &ResourceName,
+        given: &Location,
+    ) -> Result<Result<Reach, String>, ApiError> {
+        let reach = self.locate(resource).await?;
+        if !reach.as_ref().is_ok_and(|own| own.location.server != given.server) {
+            return Ok(reach);
+        }
+        let permit = self.calls.try_acquire().map_err(|_| self.too_many_calls())?;
+        // Without a new connection, the open ones answer.
+        drop(timeout(LOCATE_TIMEOUT, self.agents.follow_address(resource)).await);
+        drop(permit);
+        self.locate(resource).await
     }
 
     /// Asks the database each time, because it may have restarted or failed over. The inner error is why that failed.

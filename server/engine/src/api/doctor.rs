@@ -129,7 +129,7 @@ impl ApiContext {
     }
 
     /// The server that the last sweep has found, if the database has left it before.
-    fn former_server(&self, resource: &ResourceName) -> Option<String> {
+    pub(super) fn former_server(&self, resource: &ResourceName) -> Option<String> {
         let found = self.agents.get(resource)?.database().failovers()?.last_mark()?.name;
         self.group.read(|ledger, _| known_server(ledger, resource)?.former_names.contains(&found).then_some(found))
     }

@@ -21,7 +21,8 @@ use verdict_proto::v1::{
     ResumeCommitsRequest, ResumeCommitsResponse, SagaAtPoint, points_server::Points, record_point_request::Kind,
 };
 use verdict_protocol::{
-    self as protocol, ClusterId, Fact, Outcome, PointKind, Refusal, ResourceKind, ResourceName, RestoreStage, Xid,
+    self as protocol, ClusterId, Fact, Ledger, Outcome, PointKind, Refusal, ResourceKind, ResourceName, RestoreStage,
+    Xid, known_identity, known_server, losses,
 };
 
 use super::{Services, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
@@ -94,9 +95,22 @@ impl LeaderCall for PauseCommitsRequest {
                 "the cluster's restore is not closed: see `verdict restore status`".to_owned(),
             ));
         }
+        // A backup would keep the half transactions, and the list of its own losses would not have them.
+        if let Some(name) = api.group.read(|ledger, _| resources.iter().find(|it| has_open_losses(ledger, it))) {
+            return Err(ApiError::Invalid(format!(
+                "{name} has lost commits that are not repaired and confirmed: see `verdict resource losses {name}`"
+            )));
+        }
         let cluster = api.group.read(|ledger, _| ledger.cluster()).ok_or(Refusal::NotInitialized)?;
         let mut reply = PauseCommitsResponse { cluster: cluster.0.to_vec().into(), ..Default::default() };
-        if !self.dry_run {
+        let unconfirmed = api.group.read(|ledger, _| {
+            let identify = |name| Some((ResourceName::to_string(name), known_identity(ledger, name)?.found.clone()));
+            reply.identities.extend(resources.iter().filter_map(identify));
+            resources.iter().find(|name| is_unconfirmed(ledger, name)).cloned()
+        });
+        if let Some(name) = unconfirmed {
+            reply.obstacle = Obstacle::Unconfirmed(name).to_string();
+        } else if !self.dry_run {
             match api.pause(self.id, cluster, resources, Duration::from_millis(self.limit_ms)).await {
                 Ok(index) => reply.index = index,
                 Err(obstacle) => {
@@ -108,6 +122,17 @@ impl LeaderCall for PauseCommitsRequest {
         }
         Ok(PauseCommitsResponse { at_ms: api.group.now().as_millis(), ..reply })
     }
+}
+
+fn has_open_losses(ledger: &Ledger, resource: &ResourceName) -> bool {
+    losses(ledger).get(resource).is_some_and(|losses| losses.await_confirmation())
+}
+
+/// Whether the database may have losses that are not listed yet.
+fn is_unconfirmed(ledger: &Ledger, resource: &ResourceName) -> bool {
+    let change = known_server(ledger, resource).and_then(|server| server.change.as_ref());
+    let is_unreviewed = change.is_some_and(|change| change.reviewed_at.is_none());
+    is_unreviewed || known_identity(ledger, resource).is_some_and(|known| known.is_doubted)
 }
 
 impl LeaderCall for ResumeCommitsRequest {

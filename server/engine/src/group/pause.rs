@@ -61,6 +61,8 @@ pub(crate) enum Obstacle {
     Delegated(Xid),
     #[error("transaction {0} is committed, and still prepared in {1}: see `verdict tx show {0}`")]
     Unsettled(Xid, ResourceName),
+    #[error("the server of {0} has changed, and is not confirmed yet: see `verdict doctor`")]
+    Unconfirmed(ResourceName),
     #[error("the leader cannot list the prepared branches of {0}: {1}")]
     Unreadable(ResourceName, String),
 }

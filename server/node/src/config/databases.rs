@@ -110,7 +110,7 @@ fn open_postgres(resource: &ResourceName, dsn: Secret, connections: usize, insec
         refuse_unprotected(connector.unprotected_host(), "sslmode=verify-full")?;
         connector = connector.refusing_unprotected_hosts();
     }
-    Ok(Arc::new(postgres::Database::new(resource.clone(), postgres::pool_with(connector, connections)?)))
+    Ok(Arc::new(postgres::Database::with_connector(resource.clone(), connector, connections)?))
 }
 
 fn open_mysql(resource: &ResourceName, url: Secret, connections: usize, insecure: bool) -> Opened {

@@ -199,6 +199,15 @@ pub const ALERTS: &[Alert] = &[
         summary: "A following backup is down or behind, so a restore would lose more work. Its log has the cause.",
     },
     Alert {
+        name: "VerdictDatabaseBackupMissing",
+        // The later of the two times. Both are 0 for a database whose backups are made by other means.
+        expression: "max by (resource) (verdict_database_last_dump_timestamp_seconds > \
+                     verdict_database_last_point_timestamp_seconds or verdict_database_last_point_timestamp_seconds) \
+                     > 0 < time() - 26 * 3600",
+        lasts: "0m",
+        summary: "A database has had no dump and no point for 26 hours. The last `verdict point` has printed why.",
+    },
+    Alert {
         name: "VerdictRestoreOpen",
         expression: "max(verdict_restore_open) > 0",
         lasts: "30m",

@@ -64,7 +64,7 @@ fn is_later(one: Evidence, other: Evidence) -> bool {
 
 /// The row begins with the columns of [`select_identity`]. Returns no recovery, and also the position of the next record.
 /// None on Aurora, which has no such log.
-fn read_position(row: &SimpleQueryRow) -> Option<(Position, u64)> {
+pub(super) fn read_position(row: &SimpleQueryRow) -> Option<(Position, u64)> {
     let number = |column: usize| row.get(column)?.parse::<u64>().ok();
     let position = Position {
         system: row.get(0)?.parse().ok()?,

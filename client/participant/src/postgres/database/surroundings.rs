@@ -23,7 +23,7 @@ impl Database {
             advice: advice.to_owned(),
         };
         let mut findings = Vec::new();
-        if *self.is_pooled.get_or_try_init(|| self.outlives_connection()).await? {
+        if self.is_behind_pooler().await? {
             let advice = "let the nodes connect to the server itself: behind a full pool, such as PgBouncer's, they can \
                           neither settle branches nor end deadlocks";
             findings.push(warning("connection", "through a pooler", advice));
@@ -37,6 +37,13 @@ impl Database {
             findings.push(warning("pg_stat_statements.track_utility", "on", advice));
         }
         Ok(findings)
+    }
+
+    /// # Errors
+    /// [`NotAnswered`] if the server does not answer.
+    #[doc(hidden)]
+    pub async fn is_behind_pooler(&self) -> Result<bool, NotAnswered> {
+        self.is_pooled.get_or_try_init(|| self.outlives_connection()).await.copied()
     }
 
     /// Closes a connection, and looks whether its session stays. A pooler keeps it for its next client.

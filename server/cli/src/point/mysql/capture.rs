@@ -1,19 +1,20 @@
 //! Starts a dump, and reads where it is in the binary log.
 //!
 //! MariaDB writes the position of its snapshot into the dump. MySQL has one only under a global lock, so its snapshot lies
-//! between two positions, and a replay applies the events between them so that a repeat does no harm.
+//! between two positions: see [`super::marks`] and [`super::overlap`].
 
 use std::{
     fs::File,
     io::{BufRead as _, BufReader},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use mysql_async::{Row, prelude::Queryable as _};
-use tokio::process::Command;
+use mysql_async::prelude::Queryable as _;
+use tokio::{process::Command, time::sleep};
 use verdict_connect::mysql::Connector;
 
-use super::{CONNECTION_OPTIONS, Program, Server, has_code, privileges};
+use super::{CONNECTION_OPTIONS, Program, Server, marks::Marks, privileges};
 use crate::point::{
     database::Database,
     error::{Context as _, Result, failed, invalid},
@@ -29,7 +30,10 @@ use crate::point::{
 const REFUSED_OPTIONS: &str = "--all-databases -A --databases -B --result-file -r --tab -T --dir --xml -X \
     --lock-all-tables -x --lock-tables -l --skip-single-transaction --flush-logs -F --master-data --source-data \
     --delete-master-logs --delete-source-logs --dump-slave --dump-replica --set-gtid-purged";
-const NO_SUCH_TABLE: u16 = 1146;
+/// Each attempt has a new session, so the program of an earlier one has a lower number.
+const FIND_LOG_READER: &str =
+    "SELECT 1 FROM information_schema.PROCESSLIST WHERE ID > CONNECTION_ID() AND INFO LIKE 'SELECT BINLOG_GTID_POS(%'";
+const LOOK_AGAIN: Duration = Duration::from_millis(3);
 
 #[derive(Debug)]
 pub(in crate::point) struct Capture {
@@ -38,6 +42,7 @@ pub(in crate::point) struct Capture {
     server_id: Option<u64>,
     dump: Option<Dump>,
     running: Option<Running>,
+    marks: Option<Marks>,
 }
 
 #[derive(Debug)]
@@ -54,7 +59,7 @@ impl Capture {
         purpose: Purpose<'_>,
     ) -> Result<Self> {
         let server = Server::connect(database, connector).await?;
-        let mut capture = Self { server, server_id: None, dump: None, running: None };
+        let mut capture = Self { server, server_id: None, dump: None, running: None, marks: None };
         capture.read_server_id().await?;
         let has_log = capture.read_position().await?.is_some();
         match purpose {
@@ -66,9 +71,11 @@ impl Capture {
                 let program = capture.server.find(Program::Dump).await?;
                 let dump = Dump { program, file: folder.join(format!("{}.sql", database.name)) };
                 privileges::check(&mut capture.server).await?;
-                capture.wait_for_logged_commits().await?;
+                if has_log && !capture.server.is_mariadb {
+                    capture.check_order_of_commits().await?;
+                }
                 let mut command = capture.dump_command(&dump, &["--where=0"]);
-                Running::start(&mut command)?.wait_for_snapshot().await?.wait().await?;
+                capture.start_dump(&mut command).await?.wait().await?;
                 capture.dump = Some(dump);
             }
         }
@@ -101,34 +108,50 @@ impl Capture {
     }
 
     async fn read_position(&mut self) -> Result<Option<Position>> {
-        if self.server_id.is_none() {
-            return Ok(None);
+        match self.server_id {
+            Some(_) => self.server.read_position().await.map(Some),
+            None => Ok(None),
         }
-        let Server { session, is_mariadb, .. } = &mut self.server;
-        let is_renamed = !*is_mariadb && session.server_version() >= (8, 2, 0);
-        let read = session.query_first(if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" }).await;
-        let row: Option<Row> = read.context("cannot read the position of the binary log")?;
-        let position =
-            row.and_then(|row| Some(Position { file: row.get_opt(0)?.ok()?, position: row.get_opt(1)?.ok()? }));
-        position.map(Some).ok_or_else(|| failed("the server shows no position of its binary log"))
     }
 
-    /// MySQL shows a position before the commits up to it are visible. They become visible in order, so this commits too.
-    async fn wait_for_logged_commits(&mut self) -> Result<()> {
-        if self.server.is_mariadb || self.server_id.is_none() {
-            return Ok(());
-        }
-        let key = format!("X'{:064X}'", self.server.session.id());
-        let insert = format!("INSERT INTO verdict_branches (gtrid, bqual, connection_id) VALUES ({key}, '', 0)");
-        let delete = format!("DELETE FROM verdict_branches WHERE gtrid = {key} AND bqual = ''");
-        for statement in ["BEGIN", &insert, &delete, "COMMIT"] {
-            match self.server.session.query_drop(statement).await {
-                // The database is still empty.
-                Err(error) if has_code(&error, NO_SUCH_TABLE) => {}
-                result => result.context("cannot insert and delete a row of verdict_branches")?,
-            }
+    async fn check_order_of_commits(&mut self) -> Result<()> {
+        let read = self.server.session.query_first("SELECT @@binlog_order_commits").await;
+        if read.context("cannot read its settings")? == Some(false) {
+            return Err(failed("no replay could follow this dump: set binlog_order_commits = ON"));
         }
         Ok(())
+    }
+
+    /// Returns when the program has its snapshot.
+    async fn start_dump(&mut self, command: &mut Command) -> Result<Running> {
+        if self.server_id.is_none() {
+            return Running::start(command)?.wait_for_snapshot().await;
+        }
+        if self.server.is_mariadb {
+            return self.start_and_watch(command).await;
+        }
+        let marks = self.marks.insert(Marks::new()?);
+        marks.add(&mut self.server).await?;
+        let running = Running::start(command)?;
+        while running.is_starting() {
+            marks.add(&mut self.server).await?;
+        }
+        marks.end(&mut self.server).await?;
+        running.wait_for_snapshot().await
+    }
+
+    /// After its snapshot, the program has the server read the log's whole current file, and reports nothing until then.
+    /// So that query counts as its report. If it was another program's, `finish` finds the snapshot too late.
+    async fn start_and_watch(&mut self, command: &mut Command) -> Result<Running> {
+        let running = Running::start(command)?;
+        while running.is_starting() {
+            let found = self.server.session.query_first::<u8, _>(FIND_LOG_READER).await;
+            if found.context("cannot list the sessions")?.is_some() {
+                return Ok(running);
+            }
+            sleep(LOOK_AGAIN).await;
+        }
+        running.wait_for_snapshot().await
     }
 }
 
@@ -145,8 +168,7 @@ impl Source for Capture {
         let before = self.read_position().await?;
         let mut after = before.clone();
         if let Some(mut command) = self.dump.as_ref().map(|dump| self.dump_command(dump, &[])) {
-            self.wait_for_logged_commits().await?;
-            self.running = Some(Running::start(&mut command)?.wait_for_snapshot().await?);
+            self.running = Some(self.start_dump(&mut command).await?);
             after = self.read_position().await?;
         }
         let binary_log = self.server_id.zip(before.zip(after)).map(|(server_id, (before, after))| BinaryLog {
@@ -166,7 +188,16 @@ impl Source for Capture {
         running.finish(&self.server.database.name).await?;
         if let Product::Mariadb { binary_log: Some(log) } = product {
             log.at = position_in(&dump.file)?;
+            if log.at > log.snapshot_between[1] {
+                return Err(failed("the dump has taken its snapshot after the pause: run the command again"));
+            }
             log.snapshot_between[1] = log.at.clone();
+        }
+        if let (Product::Mysql { binary_log: Some(log) }, Some(marks)) = (product, &self.marks)
+            && let Some(between) = marks.locate_snapshot(&dump.file)?
+        {
+            log.at = between[0].clone();
+            log.snapshot_between = between;
         }
         Ok(())
     }

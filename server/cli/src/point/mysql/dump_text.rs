@@ -1,6 +1,7 @@
-//! Loads a dump under another name than its database had. No statement may reach that database.
+//! Reads the text of a dump, and loads it under another name than its database had. No statement may reach that database.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     io::{BufRead as _, BufReader},
     path::Path,
@@ -43,6 +44,39 @@ fn read_lines(dump: &Path) -> Result<impl Iterator<Item = Result<Vec<u8>>>> {
     let unreadable = format!("cannot read {}", dump.display());
     let file = File::open(dump).context(&unreadable)?;
     Ok(BufReader::new(file).split(b'\n').map(move |line| line.context(&unreadable)))
+}
+
+/// The bytes that follow the first `start` in the rows of a table. MySQL writes the rows of a statement on one line.
+pub(super) fn find_in_rows(dump: &Path, table: &str, start: &str, length: usize) -> Result<Option<String>> {
+    let heads = ROWS.map(|verb| format!("{verb}{table}`"));
+    for line in read_lines(dump)? {
+        let line = line?;
+        if heads.iter().any(|head| line.starts_with(head.as_bytes()))
+            && let Some((_, rest)) = String::from_utf8_lossy(&line).split_once(start)
+        {
+            return Ok(rest.get(..length).map(str::to_owned));
+        }
+    }
+    Ok(None)
+}
+
+/// The tables that have a primary key and transactions, named as in the binary log.
+pub(super) fn list_keyed_tables(dump: &Path, schema: &str) -> Result<BTreeSet<String>> {
+    let mut is_keyed = BTreeMap::new();
+    let (mut table, mut has_key) = (None, false);
+    for line in read_lines(dump)? {
+        let line = line?;
+        if let Some(name) = line.strip_prefix(b"CREATE TABLE ").and_then(|rest| rest.strip_suffix(b" (")) {
+            (table, has_key) = (Some(String::from_utf8_lossy(name).into_owned()), false);
+        } else if line.starts_with(b"  PRIMARY KEY (") {
+            has_key = true;
+        } else if let Some(name) = table.take_if(|_| line.starts_with(b")")) {
+            // The text of a routine, which follows the tables, may create one of the same name.
+            is_keyed.entry(name).or_insert(has_key && String::from_utf8_lossy(&line).contains(" ENGINE=InnoDB"));
+        }
+    }
+    let keyed = is_keyed.into_iter().filter_map(|(name, is_keyed)| is_keyed.then_some(name));
+    Ok(keyed.map(|name| format!("`{}`.{name}", schema.replace('`', "``"))).collect())
 }
 
 fn find_mention(lines: impl Iterator<Item = Result<Vec<u8>>>, former: &str) -> Result<Option<String>> {

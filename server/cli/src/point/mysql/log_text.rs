@@ -1,10 +1,10 @@
 //! Recognizes events in the SQL that `mysqlbinlog` and `mariadb-binlog` print, line by line.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use verdict_protocol::{ClusterId, ResourceName};
 
-const DELIMITER: &str = "/*!*/;";
+pub(super) const DELIMITER: &str = "/*!*/;";
 const GTID_SETTINGS: [&str; 3] = ["@@session.gtid_domain_id=", "@@session.server_id=", "@@session.gtid_seq_no="];
 /// The format of Verdict's XA names.
 const FORMAT: i64 = 0x5652_4454;
@@ -36,6 +36,18 @@ impl fmt::Display for XaName {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Change {
+    /// Rows of this table change. The name is quoted, and has its database.
+    Rows(String),
+    /// The server has to find some of those rows first.
+    Search(String),
+    /// The event has the steps that change a document, instead of their result.
+    PartOfJson,
+    /// A statement that may change data.
+    Statement,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// The start of a file, with the id of the server that wrote it.
@@ -46,12 +58,10 @@ pub(super) enum Event {
     Group,
     /// MariaDB is told a part of the GTID that the group had.
     OldGtid,
-    /// Rows of this table change. The name is quoted, and has its database.
-    Rows(String),
-    /// A statement that may change data.
-    Statement,
+    Change(Change),
     Commit,
     XaStart,
+    XaEnd,
     XaPrepare(XaName),
     XaCommit(XaName),
     XaRollback(XaName),
@@ -70,6 +80,8 @@ enum Place {
 #[derive(Debug, Default)]
 pub(super) struct LogText {
     place: Place,
+    /// By the numbers that events of rows have for them.
+    tables: BTreeMap<String, String>,
     /// The offsets of the current event in its file.
     pub(super) start: u64,
     pub(super) end: u64,
@@ -96,8 +108,8 @@ impl LogText {
             Place::BeforeStatement => {
                 self.place = Place::InStatement;
                 let changes_nothing = ["BEGIN", "ROLLBACK"].contains(&line)
-                    || ["XA END ", "SAVEPOINT ", "ROLLBACK TO "].iter().any(|start| line.starts_with(start));
-                read_control(line).or((!changes_nothing).then_some(Event::Statement))
+                    || ["SAVEPOINT ", "ROLLBACK TO "].iter().any(|start| line.starts_with(start));
+                read_control(line).or((!changes_nothing).then_some(Event::Change(Change::Statement)))
             }
             Place::BetweenStatements => match line.strip_prefix('#') {
                 Some(comment) => self.read_comment(comment),
@@ -124,7 +136,16 @@ impl LogText {
         match kind {
             "Start:" => Some(Event::File { server_id: number_after(" server id ")? }),
             "GTID" | "Anonymous_GTID" => Some(Event::Group),
-            "Table_map:" => Some(Event::Rows(details.rsplit_once(" mapped to number")?.0.to_owned())),
+            "Table_map:" => {
+                let (table, rest) = details.rsplit_once(" mapped to number ")?;
+                self.tables.insert(rest.split_whitespace().next()?.to_owned(), table.to_owned());
+                Some(Event::Change(Change::Rows(table.to_owned())))
+            }
+            "Update_rows:" | "Delete_rows:" | "Update_compressed_rows:" | "Delete_compressed_rows:" => {
+                let number = details.strip_prefix("table id ")?.split_whitespace().next()?;
+                Some(Event::Change(Change::Search(self.tables.get(number)?.clone())))
+            }
+            "Update_rows_partial:" => Some(Event::Change(Change::PartOfJson)),
             "Rotate" => {
                 self.next_file = details.split_whitespace().nth(1).map(str::to_owned);
                 None
@@ -144,6 +165,7 @@ fn read_control(statement: &str) -> Option<Event> {
     }
     match statement.strip_prefix("XA ")?.split_once(' ')? {
         ("START", _) => Some(Event::XaStart),
+        ("END", _) => Some(Event::XaEnd),
         ("COMMIT", rest) if rest.ends_with(" ONE PHASE") => Some(Event::Commit),
         ("COMMIT", name) => XaName::parse(name).map(Event::XaCommit),
         ("PREPARE", name) => XaName::parse(name).map(Event::XaPrepare),
@@ -175,7 +197,8 @@ mod tests {
             );
             let mut text = LogText::default();
             let events: Vec<Event> = printed.lines().filter_map(|line| text.read(line)).collect();
-            assert_eq!(events, [Event::XaStart, Event::Statement, Event::XaPrepare(name)], "{printed}");
+            let expected = [Event::XaStart, Event::Change(Change::Statement), Event::XaEnd, Event::XaPrepare(name)];
+            assert_eq!(events, expected, "{printed}");
             assert_eq!((text.start, text.end), (592, 630));
         }
     }

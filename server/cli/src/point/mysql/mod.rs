@@ -4,8 +4,11 @@
 
 mod capture;
 mod dump_text;
+mod feed;
 mod log_files;
 mod log_text;
+mod marks;
+mod overlap;
 mod privileges;
 mod replay;
 mod restore;
@@ -13,18 +16,19 @@ mod seam;
 
 use std::path::{Path, PathBuf};
 
-use mysql_async::{Conn, prelude::Queryable as _};
+use mysql_async::{Conn, Row, prelude::Queryable as _};
 use tokio::process::Command;
 use verdict_connect::mysql::Connector;
 
 pub(super) use self::{
     capture::Capture,
-    replay::Replay,
+    replay::{Replay, ReplayRequest},
     restore::{plan_load, plan_rollback},
 };
 use super::{
     database::Database,
     error::{Context as _, Result, failed},
+    manifest::Position,
     programs,
 };
 
@@ -69,6 +73,16 @@ impl Server {
     async fn binlog_format(&mut self) -> Result<String> {
         let format = self.session.query_first("SELECT @@GLOBAL.binlog_format").await;
         Ok(format.context("cannot read binlog_format")?.unwrap_or_default())
+    }
+
+    async fn read_position(&mut self) -> Result<Position> {
+        let is_renamed = !self.is_mariadb && self.session.server_version() >= (8, 2, 0);
+        let show = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
+        let row: Option<Row> =
+            self.session.query_first(show).await.context("cannot read the position of the binary log")?;
+        let position =
+            row.and_then(|row| Some(Position { file: row.get_opt(0)?.ok()?, position: row.get_opt(1)?.ok()? }));
+        position.ok_or_else(|| failed("the server shows no position of its binary log"))
     }
 
     /// MariaDB also installs its programs under MySQL's names.

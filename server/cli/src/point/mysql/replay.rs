@@ -1,54 +1,58 @@
 //! Replays one database's part of the binary log after its dump.
 
-use std::{collections::BTreeMap, ops::Range, path::Path, process::Stdio};
+use std::{ops::Range, path::Path};
 
 use mysql_async::prelude::Queryable as _;
-use tokio::{
-    io::{AsyncWriteExt as _, BufWriter},
-    process::{ChildStdin, Command},
-};
+use tokio::process::Command;
 use verdict_protocol::ClusterId;
 
 use super::{
-    Program, Server,
+    Program, Server, dump_text,
+    feed::{Branching, Feed, Source},
     log_files::{LogFiles, Place},
-    log_text::{Event, LogText, XaName},
-    seam::{Seam, Search},
+    seam::{Branch, Seam, Search},
 };
 use crate::point::{
     error::{Context as _, Result, failed, invalid},
     manifest::{Entry, Product},
-    programs::Running,
     report,
     restore::Branches,
 };
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::point) struct ReplayRequest<'a> {
+    pub(in crate::point) cluster: ClusterId,
+    /// The folder with the files of the log.
+    pub(in crate::point) logs: &'a Path,
+    /// Where the replay starts, and the folder that has its dump.
+    pub(in crate::point) base: &'a Entry,
+    pub(in crate::point) base_folder: &'a Path,
+    /// Where it stops. None stands for the end of the files.
+    pub(in crate::point) point: Option<&'a Entry>,
+    pub(in crate::point) allows_differences: bool,
+}
 
 #[derive(Debug)]
 pub(in crate::point) struct Replay {
     cluster: ClusterId,
     files: LogFiles,
     seam: Seam,
-    range: Range<Place>,
-    /// The dump has no commit after this place.
-    snapshot_end: Place,
+    /// The part of the log of which the dump has no commit.
+    later: Range<Place>,
     ends_at_point: bool,
+    allows_differences: bool,
 }
 
 impl Replay {
-    /// From the dump `base` up to `point`, or else to the end of the files in `folder`.
-    pub(in crate::point) async fn plan(
-        server: &Server,
-        cluster: ClusterId,
-        folder: &Path,
-        base: &Entry,
-        point: Option<&Entry>,
-    ) -> Result<Self> {
+    pub(in crate::point) async fn plan(server: &Server, request: ReplayRequest<'_>) -> Result<Self> {
+        let ReplayRequest { cluster, logs, base, base_folder, point, allows_differences } = request;
+        let dump = base.find_dump(base_folder)?;
         let log = base.binary_log().ok_or_else(|| invalid("the server had no binary log at the time of the dump"))?;
         // Statements in the log may name the database.
         if server.schema != base.database || server.is_mariadb != matches!(base.product, Product::Mariadb { .. }) {
             return Err(invalid(format!("a replay needs the same product, and a database named {:?}", base.database)));
         }
-        let files = LogFiles::list(server.find(Program::Binlog).await?, folder, &log.at)?;
+        let files = LogFiles::list(server.find(Program::Binlog).await?, logs, &log.at)?;
         let snapshot = files.find(&log.snapshot_between[0])?..files.find(&log.snapshot_between[1])?;
         let end = match point.map(Entry::binary_log) {
             None => files.end(),
@@ -58,107 +62,125 @@ impl Replay {
         if end < snapshot.end {
             return Err(invalid("the dump is later than the point: use an earlier one"));
         }
-        let (name, range, snapshot_end) = (&server.database.name, files.find(&log.at)?..end, snapshot.end);
+        let (name, later) = (&server.database.name, snapshot.end..end);
         report(&format!("{name}: reading the binary log from {}", log.at));
-        let search = Search {
-            files: &files,
-            schema: &server.schema,
-            server_id: log.server_id,
-            snapshot,
-            replayed: range.clone(),
-        };
+        let replayed = files.find(&log.at)?..end;
+        let search = Search { files: &files, schema: &server.schema, server_id: log.server_id, snapshot, replayed };
         let seam = search.run().await?;
         if point.is_none() {
             report(&format!("{name}: {}", describe_end(&files.path(end.file), &seam)));
         }
-        for Place { file, offset } in search.find_dropped_statements(&seam).await? {
-            report(&format!(
-                "{name}: warning: the statement at {}:{offset} names this database, and is left out because its session \
-                 used another one",
-                files.path(file).display()
+
+        let doubts = find_doubts(&search, &seam, &dump, request).await?;
+        for doubt in &doubts {
+            report(&format!("{name}: warning: {doubt}"));
+        }
+        if !doubts.is_empty() && !allows_differences {
+            return Err(failed(
+                "the replay might give other rows than the original had, so nothing is changed. Start from another \
+                 dump, or add --allow-differences and check the changes that the warnings name",
             ));
         }
-        Ok(Self { cluster, files, seam, range, snapshot_end, ends_at_point: point.is_some() })
+        Ok(Self { cluster, files, seam, later, ends_at_point: point.is_some(), allows_differences })
     }
 
     /// The database has the dump.
-    pub(super) async fn run(mut self, server: &mut Server, client: &mut Command) -> Result<Branches> {
-        self.keep_only_missing(server).await?;
-        self.warn_of_repeats(server).await?;
-        let mut running = Running::start(client.stdin(Stdio::piped()))?;
-        let input = BufWriter::with_capacity(1 << 16, running.child.stdin.take().expect("it is a pipe"));
-        let sent = self.send_all(server, Feed { input, has_changes: false, prepared: BTreeMap::new() }).await;
-        // If the client has failed, its error says more than the broken pipe.
-        running.finish(&server.database.name).await?;
-        sent
-    }
+    pub(super) async fn run(self, server: &mut Server, client: &mut Command) -> Result<Branches> {
+        self.seam.overlap.apply(server, &self.files).await?;
+        let mut earlier = self.find_missing(server).await?;
+        earlier.extend(self.seam.prepared.iter().cloned());
 
-    async fn send_all(&self, server: &mut Server, mut feed: Feed) -> Result<Branches> {
-        // Otherwise a prepared branch would lock more rows than it did at first, and the one session would wait for ever.
-        if server.binlog_format().await? != "STATEMENT" {
-            feed.send_line(b"SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;").await?;
-        }
         let filter = format!("--database={}", server.schema);
         // MySQL would skip the transactions whose GTIDs it has seen before.
-        let (usual, repeatable): (&[&str], &[&str]) = match server.is_mariadb {
-            true => (&[&filter], &[&filter]),
-            false => (&[&filter, "--skip-gtids"], &[&filter, "--skip-gtids", "--idempotent"]),
-        };
-        for (name, events) in &self.seam.maybe_missing {
-            feed.send_events(&self.files, events, usual).await?;
-            feed.end_branch("COMMIT", name).await?;
+        let options: &[&str] = if server.is_mariadb { &[&filter] } else { &[&filter, "--skip-gtids"] };
+        let branching = Branching::Ended { uncommitted: &self.seam.uncommitted };
+        let source = Source { files: &self.files, options, branching };
+        let name = &server.database.name;
+        Feed::run(client, name, source, async |feed| {
+            for events in &earlier {
+                feed.send_events(events).await?;
+            }
+            for part in self.files.split(&self.later)? {
+                report(&format!("{name}: replaying {}", self.files.path(part.start.file).display()));
+                feed.send_events(&part).await?;
+            }
+            Ok(())
+        })
+        .await?;
+
+        if self.ends_at_point {
+            return Ok(Branches { rolled_back: self.seam.open.len(), left_prepared: 0 });
         }
-        for events in self.seam.prepared.iter().chain([&(self.range.start..self.snapshot_end)]) {
-            feed.send_events(&self.files, events, repeatable).await?;
-        }
-        for part in self.files.split(&(self.snapshot_end..self.range.end))? {
-            report(&format!("{}: replaying {}", server.database.name, self.files.path(part.start.file).display()));
-            feed.send_events(&self.files, &part, usual).await?;
-        }
-        let names: Vec<XaName> =
-            feed.prepared.iter().filter(|(_, is_sent)| **is_sent).map(|(it, _)| it.clone()).collect();
-        let rolled_back = if self.ends_at_point { names.len() } else { 0 };
-        for name in &names[..rolled_back] {
-            feed.end_branch("ROLLBACK", name).await?;
-        }
-        feed.input.flush().await.context("cannot write to the client")?;
-        Ok(Branches { rolled_back, left_prepared: names.len() - rolled_back })
+        let source = Source { branching: Branching::LeftPrepared, ..source };
+        Ok(Branches { rolled_back: 0, left_prepared: self.prepare_open(server, client, source).await? })
     }
 
     /// MariaDB logs XA COMMIT a moment before its snapshots show it. That matters for Java's commits without the cluster.
-    async fn keep_only_missing(&mut self, server: &mut Server) -> Result<()> {
-        for (name, events) in std::mem::take(&mut self.seam.maybe_missing) {
+    async fn find_missing(&self, server: &mut Server) -> Result<Vec<Range<Place>>> {
+        let mut missing = Vec::new();
+        for Branch { name, events, .. } in &self.seam.maybe_missing {
             if name.belongs_to(self.cluster, &server.database.name) {
                 let find = "SELECT 1 FROM verdict_branches WHERE gtrid = ? AND bqual = ?";
                 let row = server.session.exec_first::<u8, _, _>(find, (&name.gtrid, &name.bqual)).await;
-                self.seam
-                    .maybe_missing
-                    .extend(row.context("cannot read verdict_branches")?.is_none().then_some((name, events)));
+                missing.extend(row.context("cannot read verdict_branches")?.is_none().then(|| events.clone()));
             }
         }
-        Ok(())
+        Ok(missing)
     }
 
-    /// Only a change of a row with a key can be applied twice.
-    async fn warn_of_repeats(&self, server: &mut Server) -> Result<()> {
-        let with_keys = "SELECT DISTINCT TABLE_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() AND COLUMN_KEY = 'PRI'";
-        let quote =
-            |table: String| Some(format!("`{}`.`{}`", server.schema.replace('`', "``"), table.replace('`', "``")));
-        let with_keys = server.session.query_map(with_keys, quote).await.context("cannot list the tables")?;
-        for change in self.seam.maybe_repeated.iter().filter(|change| !with_keys.contains(change)) {
-            let what = change
-                .as_ref()
-                .map_or("statements".to_owned(), |it| format!("changes of {it}, which has no primary key,"));
-            report(&format!(
-                "{}: warning: {what} may be applied twice: see {} from {} to {}",
-                server.database.name,
-                self.files.path(self.range.start.file).display(),
-                self.range.start.offset,
-                self.snapshot_end.offset
+    /// Returns the number of those that are prepared. They come last, so that their locks block no commit.
+    async fn prepare_open(&self, server: &mut Server, client: &mut Command, source: Source<'_>) -> Result<usize> {
+        server.reconnect().await?;
+        let mut settings = "SET SESSION innodb_lock_wait_timeout = 1;".to_owned();
+        // Otherwise a branch would lock more rows than it did at first.
+        if server.binlog_format().await? != "STATEMENT" {
+            settings += " SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;";
+        }
+        let (resource, mut prepared) = (&server.database.name, 0);
+        for Branch { name, events, .. } in &self.seam.open {
+            let send = async |feed: &mut Feed<'_>| {
+                feed.send_line(settings.as_bytes()).await?;
+                feed.send_events(events).await
+            };
+            match Feed::run(client, resource, source, send).await {
+                Ok(()) => prepared += 1,
+                Err(error) if self.allows_differences => {
+                    report(&format!("{resource}: warning: the prepared branch {name} is left out: {error}"));
+                }
+                Err(error) => return Err(error.at(format!("cannot prepare the branch {name} again"))),
+            }
+        }
+        Ok(prepared)
+    }
+}
+
+/// Why the replay might give other rows than the original had.
+async fn find_doubts(search: &Search<'_>, seam: &Seam, dump: &Path, request: ReplayRequest<'_>) -> Result<Vec<String>> {
+    let mut doubts = Vec::new();
+    let keyed = dump_text::list_keyed_tables(dump, search.schema)?;
+    for change in seam.overlap.find_unrepeatable(&keyed) {
+        let Place { file, offset } = search.replayed.start;
+        let file = search.files.path(file);
+        doubts.push(format!(
+            "just after {}:{offset}, the log has {change}, and the dump may have that too",
+            file.display()
+        ));
+    }
+    for Place { file, offset } in search.find_dropped_statements(seam).await? {
+        doubts.push(format!(
+            "the statement at {}:{offset} names this database, and is left out because its session used another one",
+            search.files.path(file).display()
+        ));
+    }
+    if request.point.is_none() {
+        for table in seam.find_contested_tables(&keyed) {
+            doubts.push(format!(
+                "several branches that are prepared at the log's end change {table}, which has no primary key, so they \
+                 would block each other"
             ));
         }
-        Ok(())
     }
+    Ok(doubts)
 }
 
 /// The files cannot show that they are the last ones, so the operator must see where they end.
@@ -173,56 +195,5 @@ fn describe_end(last_file: &Path, Seam { last_time, next_file, .. }: &Seam) -> S
             format!("{end}. The server went on in {next}, which is not in the folder: its commits are left out")
         }
         None => end,
-    }
-}
-
-/// The input of the client program.
-#[derive(Debug)]
-struct Feed {
-    input: BufWriter<ChildStdin>,
-    /// Whether the current branch changes this database.
-    has_changes: bool,
-    /// The prepared branches, each with whether its XA PREPARE was sent.
-    prepared: BTreeMap<XaName, bool>,
-}
-
-impl Feed {
-    async fn send_line(&mut self, line: &[u8]) -> Result<()> {
-        self.input.write_all(line).await.context("cannot write to the client")?;
-        self.input.write_all(b"\n").await.context("cannot write to the client")
-    }
-
-    async fn end_branch(&mut self, verb: &str, name: &XaName) -> Result<()> {
-        self.prepared.remove(name).ok_or_else(|| failed(format!("the branch {name} was not replayed")))?;
-        self.send_line(format!("XA {verb} {name};").as_bytes()).await
-    }
-
-    async fn send_events(&mut self, files: &LogFiles, range: &Range<Place>, options: &[&str]) -> Result<()> {
-        for part in files.split(range)? {
-            let (mut printed, mut text) = (files.print(&part, options)?, LogText::default());
-            while let Some(line) = printed.next_line().await? {
-                let replacement = text.read(&String::from_utf8_lossy(&line)).and_then(|event| self.observe(event));
-                self.send_line(replacement.as_ref().map_or(&line, String::as_bytes)).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns a statement to send instead. The filter leaves the branches of other databases empty, and MariaDB refuses
-    /// to commit an empty branch. Old GTIDs would be out of order in the server's own log.
-    fn observe(&mut self, event: Event) -> Option<String> {
-        match event {
-            Event::OldGtid => return Some(String::new()),
-            Event::XaStart => self.has_changes = false,
-            Event::Rows(_) | Event::Statement => self.has_changes = true,
-            Event::XaPrepare(name) => {
-                self.prepared.insert(name.clone(), self.has_changes);
-                return (!self.has_changes).then(|| format!("XA ROLLBACK {name}"));
-            }
-            Event::XaCommit(name) => return (self.prepared.remove(&name) == Some(false)).then(|| "DO 0".to_owned()),
-            Event::XaRollback(name) => return (self.prepared.remove(&name) != Some(true)).then(|| "DO 0".to_owned()),
-            Event::File { .. } | Event::Group | Event::Commit => {}
-        }
-        None
     }
 }

@@ -11,28 +11,55 @@ use std::{
 
 use super::{
     log_files::{LogFiles, Place},
-    log_text::{Event, LogText, XaName},
+    log_text::{Change, Event, LogText, XaName},
     names_table_of,
+    overlap::Overlap,
 };
 use crate::point::error::{Result, failed};
 
-/// The tables whose rows a transaction changes. None stands for a statement.
-pub(super) type Changes = BTreeSet<Option<String>>;
+/// The events from XA START to XA PREPARE.
+#[derive(Clone, Debug)]
+pub(super) struct Branch {
+    pub(super) name: XaName,
+    pub(super) events: Range<Place>,
+    /// Empty if it has worked only in other databases.
+    changes: BTreeSet<Change>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Seam {
-    /// The events of the branches that are prepared where the replay starts.
+    /// The events of the branches that were prepared before the end of the snapshot's range, and commit after it.
     pub(super) prepared: Vec<Range<Place>>,
-    /// The branches that committed before that place, but possibly after the snapshot.
-    pub(super) maybe_missing: Vec<(XaName, Range<Place>)>,
+    /// The branches that committed before the replay's start, but possibly after the snapshot.
+    pub(super) maybe_missing: Vec<Branch>,
     /// What committed after that place, but possibly before the snapshot.
-    pub(super) maybe_repeated: Changes,
-    /// Statements after that place which name the database.
+    pub(super) overlap: Overlap,
+    /// Where the XA PREPARE of each branch ends that does not commit during the replay.
+    pub(super) uncommitted: BTreeSet<Place>,
+    /// The branches of this database that are prepared at the replay's end.
+    pub(super) open: Vec<Branch>,
+    /// Replayed statements that name the database.
     mentions: BTreeSet<Place>,
     /// The date and time of the last event that was read, in this machine's zone.
     pub(super) last_time: String,
     /// The file in which the server went on after that event.
     pub(super) next_file: Option<String>,
+}
+
+impl Seam {
+    /// The tables without a key in which several open branches search. The first would lock what the next has to pass.
+    pub(super) fn find_contested_tables(&self, keyed: &BTreeSet<String>) -> BTreeSet<&String> {
+        let (mut searched, mut contested) = (BTreeSet::new(), BTreeSet::new());
+        for change in self.open.iter().flat_map(|branch| &branch.changes) {
+            if let Change::Search(table) = change
+                && !keyed.contains(table)
+                && !searched.insert(table)
+            {
+                contested.insert(table);
+            }
+        }
+        contested
+    }
 }
 
 #[derive(Debug)]
@@ -49,8 +76,8 @@ pub(super) struct Search<'a> {
 struct Pass {
     seam: Seam,
     group_start: Place,
-    changes: Changes,
-    open: BTreeMap<XaName, (Range<Place>, Changes)>,
+    changes: BTreeSet<Change>,
+    open: BTreeMap<XaName, Branch>,
     /// A branch that commits during the replay, and was prepared before the start of this pass.
     unknown: Option<XaName>,
 }
@@ -65,8 +92,8 @@ impl Search<'_> {
         loop {
             let mut pass = self.read(from, &[&format!("--database={}", self.schema)]).await?;
             let Some(name) = pass.unknown else {
-                let open = pass.open.into_values().map(|(events, _)| events);
-                pass.seam.prepared.extend(open.filter(|events| events.start < self.replayed.start));
+                pass.seam.uncommitted.extend(pass.open.values().map(|branch| branch.events.end));
+                pass.seam.open.extend(pass.open.into_values().filter(|branch| !branch.changes.is_empty()));
                 pass.seam.prepared.sort_by_key(|events| events.start);
                 return Ok(pass.seam);
             };
@@ -114,28 +141,42 @@ impl Search<'_> {
     }
 
     fn observe(&self, pass: &mut Pass, event: Event, at: Range<Place>) {
-        let is_replayed = at.start >= self.replayed.start;
-        let is_unsure_commit = self.snapshot.contains(&at.start) && matches!(event, Event::Commit | Event::XaCommit(_));
+        let is_in_overlap = (self.replayed.start..self.snapshot.end).contains(&at.start);
         match event {
-            Event::Group => (pass.group_start, pass.changes) = (at.start, Changes::new()),
-            Event::Rows(table) => pass.changes.extend([Some(table)]),
-            Event::Statement => pass.changes.extend([None]),
-            Event::Commit if is_unsure_commit && is_replayed => pass.seam.maybe_repeated.append(&mut pass.changes),
-            Event::XaPrepare(name) => {
-                pass.open.insert(name, (pass.group_start..at.end, mem::take(&mut pass.changes)));
+            Event::Group => {
+                pass.group_start = at.start;
+                pass.changes.clear();
             }
-            // The replay does not need what is rolled back.
-            Event::XaRollback(name) => drop(pass.open.remove(&name)),
+            // A change of the schema has no commit.
+            Event::Change(Change::Statement) if is_in_overlap => {
+                pass.seam.overlap.changes.insert(Change::Statement);
+                pass.changes.insert(Change::Statement);
+            }
+            Event::Change(change) => drop(pass.changes.insert(change)),
+            Event::Commit if is_in_overlap => {
+                pass.seam.overlap.add(pass.group_start..at.end, mem::take(&mut pass.changes));
+            }
+            Event::XaPrepare(name) => {
+                let branch = Branch { name, events: pass.group_start..at.end, changes: mem::take(&mut pass.changes) };
+                pass.open.insert(branch.name.clone(), branch);
+            }
+            Event::XaRollback(name) => pass.seam.uncommitted.extend(pass.open.remove(&name).map(|it| it.events.end)),
             Event::XaCommit(name) => match pass.open.remove(&name) {
-                Some((events, changes)) if is_replayed => {
-                    pass.seam.prepared.extend((events.start < self.replayed.start).then_some(events));
-                    pass.seam.maybe_repeated.extend(changes.into_iter().filter(|_| is_unsure_commit));
-                }
-                Some((events, _)) if is_unsure_commit => pass.seam.maybe_missing.push((name, events)),
-                None if is_replayed => pass.unknown = Some(name),
-                Some(_) | None => {}
+                Some(branch) => self.observe_commit(&mut pass.seam, branch, at.start),
+                None if at.start >= self.replayed.start => pass.unknown = Some(name),
+                None => {}
             },
-            Event::File { .. } | Event::OldGtid | Event::Commit | Event::XaStart => {}
+            Event::File { .. } | Event::OldGtid | Event::Commit | Event::XaStart | Event::XaEnd => {}
+        }
+    }
+
+    fn observe_commit(&self, seam: &mut Seam, branch: Branch, at: Place) {
+        if at >= self.snapshot.end {
+            seam.prepared.extend((branch.events.start < self.snapshot.end).then_some(branch.events));
+        } else if at >= self.replayed.start {
+            seam.overlap.add(branch.events, branch.changes);
+        } else if at >= self.snapshot.start {
+            seam.maybe_missing.push(branch);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tokio::process::Command;
 use verdict_connect::postgres::Connector;
 
-use super::{CONNECTION_OPTIONS, Session, client_command, major_version, microseconds, number};
+use super::{CONNECTION_OPTIONS, Session, archive, client_command, major_version, microseconds, number, refuse_pooler};
 use crate::point::{
     database::Database,
     error::{Result, failed},
@@ -87,6 +87,7 @@ fn dump_command(program: &Path, database: &Database, connector: &Connector, file
 /// Finds the program, and lets it dump everything but the data.
 async fn try_dump(database: &Database, connector: &Connector, session: &Session, file: &Path) -> Result<PathBuf> {
     database.refuse_options(&[&CONNECTION_OPTIONS[..], &["--snapshot", "--create", "-C"]].concat())?;
+    refuse_pooler(database, connector).await?;
     let [major] = session.row("SELECT current_setting('server_version_num')::int / 10000").await?;
     let (wanted, major) = (format!("pg_dump {major} or newer"), number(&major)?);
     let program = programs::find(database, &["pg_dump"], &wanted, |it| major_version(it) >= Some(major)).await?;
@@ -105,7 +106,9 @@ async fn check_restore_points(session: &Session) -> Result<()> {
     if session.is_true("current_setting('wal_level') = 'minimal'").await? {
         return Err(failed("a restore point needs wal_level = replica"));
     }
-    if !session.is_true("has_function_privilege('pg_create_restore_point(text)', 'EXECUTE')").await? {
+    let is_allowed = "has_function_privilege('pg_create_restore_point(text)', 'EXECUTE') \
+        AND (current_setting('archive_mode') = 'off' OR has_function_privilege('pg_switch_wal()', 'EXECUTE'))";
+    if !session.is_true(is_allowed).await? {
         let [role] = session.row("SELECT quote_ident(current_user)").await?;
         return Err(failed(format!(
             "a privilege is missing: GRANT EXECUTE ON FUNCTION pg_create_restore_point, pg_switch_wal TO {role}"
@@ -151,20 +154,18 @@ impl Source for Capture {
         (self.session, self.snapshot) = (None, None);
     }
 
-    async fn finish(&mut self, _: &mut Product) -> Result<()> {
-        let may_archive =
-            "current_setting('archive_mode') <> 'off' AND has_function_privilege('pg_switch_wal()', 'EXECUTE')";
+    async fn finish(&mut self, product: &mut Product) -> Result<()> {
         match &self.task {
             Task::Dump { program, file } => {
                 let mut command = dump_command(program, &self.database, &self.connector, file)?;
                 command.args(["--snapshot", self.snapshot().expect("the attempt has exported it")]);
                 Running::start(&mut command)?.finish(&self.database.name).await
             }
-            // Only a complete segment reaches the archive.
-            Task::RestorePoint if self.session().is_true(may_archive).await? => {
-                self.session().run("SELECT pg_switch_wal()").await
+            Task::RestorePoint => {
+                let Product::Postgres { lsn: Some(lsn), .. } = product else { unreachable!("`capture` has made it") };
+                archive::wait_for(self.session(), &self.database.name, lsn).await
             }
-            Task::RestorePoint | Task::Snapshot => Ok(()),
+            Task::Snapshot => Ok(()),
         }
     }
 

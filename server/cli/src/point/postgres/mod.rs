@@ -1,5 +1,6 @@
 //! Points in PostgreSQL: exported snapshots and restore points.
 
+mod archive;
 mod capture;
 mod restore;
 
@@ -8,12 +9,14 @@ use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, path::Path, str::FromS
 use tokio::process::Command;
 use tokio_postgres::{Client, SimpleQueryMessage};
 use verdict_connect::postgres::Connector;
+use verdict_participant::postgres;
 
 pub(super) use self::{
     capture::Capture,
     restore::{plan_load, plan_recovery},
 };
 use super::{
+    database::Database,
     error::{Context as _, Result, failed, invalid},
     programs,
 };
@@ -51,6 +54,19 @@ impl Session {
     async fn is_true(&self, condition: &str) -> Result<bool> {
         Ok(self.row(&format!("SELECT {condition}")).await? == ["t"])
     }
+}
+
+/// The client programs change settings of their session, which a pooler would hand to the applications.
+async fn refuse_pooler(database: &Database, connector: &Connector) -> Result<()> {
+    let agent = postgres::Database::with_connector(database.name.clone(), connector.clone(), 1).map_err(invalid)?;
+    if agent.is_behind_pooler().await.context("cannot connect")? {
+        return Err(invalid(format!(
+            "the connection leads through a pooler, whose other clients would fail with the settings that pg_dump and \
+             pg_restore leave behind: name the server itself in --dsn-file {}=FILE",
+            database.name
+        )));
+    }
+    Ok(())
 }
 
 fn number<T: FromStr>(text: &str) -> Result<T> {

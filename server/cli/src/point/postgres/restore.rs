@@ -8,7 +8,7 @@ use std::{
 
 use verdict_connect::postgres::Connector;
 
-use super::{CONNECTION_OPTIONS, Session, client_command, major_version, microseconds, number};
+use super::{CONNECTION_OPTIONS, Session, client_command, major_version, microseconds, number, refuse_pooler};
 use crate::point::{
     database::Database,
     error::{Context as _, Result, failed, invalid},
@@ -26,6 +26,7 @@ pub(in crate::point) async fn plan_load<'a>(
     dump: PathBuf,
 ) -> Result<Work<'a>> {
     database.refuse_options(&[&CONNECTION_OPTIONS[..], &["--create", "-C"]].concat())?;
+    refuse_pooler(database, connector).await?;
     let session = Session::open(connector).await?;
     let any_table = "SELECT relid::regclass FROM pg_stat_user_tables \
         WHERE NOT EXISTS (SELECT FROM pg_depend WHERE objid = relid AND deptype = 'e') LIMIT 1";

@@ -10,6 +10,7 @@
 //! others. When it is back, the sweep finds all branches that missed their outcome. A transaction that is unknown is
 //! presumed aborted by the same rules as for any branch that asks.
 
+mod address;
 mod checks;
 mod deadlocks;
 mod durability;
@@ -67,6 +68,7 @@ struct Database {
     durability: durability::Durability,
     lateness: Mutex<stand_in::Lateness>,
     sights: failovers::Sights,
+    logins: address::Logins,
 }
 
 impl Database {
@@ -109,8 +111,9 @@ impl Agents {
             };
             let agent = Arc::new(agent);
             let options = options.clone();
-            let (checks, durability, lateness, sights) = Default::default();
-            let database = Database { name: name.clone(), agent, options, checks, durability, lateness, sights };
+            let (checks, durability, lateness, sights, logins) = Default::default();
+            let database =
+                Database { name: name.clone(), agent, options, checks, durability, lateness, sights, logins };
             agents.insert(name.clone(), Arc::new(database));
         }
         Ok(Self(agents))
@@ -154,6 +157,7 @@ impl Agents {
     ) -> Arc<SweepResults> {
         let results = Arc::new(SweepResults::default());
         let turns = Arc::new(Semaphore::new(PROBED_AT_ONCE));
+        let login_turns = Arc::new(Semaphore::new(PROBED_AT_ONCE));
         if self.0.values().any(|database| database.agent.database().sessions().is_some()) {
             let parts = (self.clone(), Arc::clone(group), Arc::clone(&results));
             tasks.keep_running("the search for deadlocks", parts, |(agents, group, results)| {
@@ -171,6 +175,12 @@ impl Agents {
                 let parts = (Arc::clone(&database), Arc::clone(&inquirer));
                 tasks.keep_running("following the servers of a database", parts, |(database, inquirer)| {
                     failovers::run(database, inquirer)
+                });
+            }
+            if database.agent.database().address().is_some() {
+                let parts = (Arc::clone(&database), Arc::clone(group), Arc::clone(&login_turns));
+                tasks.keep_running("following the address of a database", parts, |(database, group, turns)| {
+                    address::run(database, group, turns)
                 });
             }
             let parts = (Arc::clone(&database), Arc::clone(&inquirer), Arc::clone(&results));

@@ -44,6 +44,7 @@ pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>, r
     let mut compare_at = Instant::now();
     loop {
         trust.tell_agent();
+        database.skip_replaced_servers(group);
         let is_in_use = database.is_in_use(group);
         let cluster = group.read(|ledger, coordinator| ledger.cluster().filter(|_| coordinator.leads()));
         // A resource can be removed while it has prepared branches of which the ledger knows nothing.
