@@ -7,10 +7,11 @@ import contextlib
 import statistics
 import time
 
-from shop import LANGUAGES, Shop, call, write
+from shop import LANGUAGES, PROGRAMS, Shop, call, write
 
-# Java and Node compile their code while they run.
-WARM_UP_SECONDS = 10
+# Java and Node compile their code while they run, and Java takes longer.
+WARM_UP_SECONDS = {"java": 90}
+USUAL_WARM_UP_SECONDS = 10
 ROUNDS = 300
 
 
@@ -31,9 +32,10 @@ def measure(caller, service):
         "bare": lambda: run(remote),
         "both": lambda: commit(row, remote),
     }
-    warm_at = time.monotonic() + WARM_UP_SECONDS
+    warm_at = time.monotonic() + WARM_UP_SECONDS.get(caller.language, USUAL_WARM_UP_SECONDS)
     while time.monotonic() < warm_at:
-        works["both"]()
+        for work in works.values():
+            work()
     times = {name: [] for name in works}
     for _ in range(ROUNDS):
         for name, work in works.items():
@@ -45,6 +47,8 @@ def measure(caller, service):
 
 
 def main():
+    # The options of the scenarios make Java start fast, and run slowly.
+    PROGRAMS["java"] = [word for word in PROGRAMS["java"] if not str(word).startswith("-X")]
     print("| language | the service's database | local transaction | bare call | transaction with the call | ratio |")
     print("|---|---|--:|--:|--:|--:|")
     with contextlib.ExitStack() as stack:
