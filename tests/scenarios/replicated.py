@@ -154,7 +154,7 @@ class MariaDb(Replicated):
         return server
 
     def grants(self):
-        return []
+        return ["GRANT BINLOG MONITOR ON *.* TO app"]
 
     def url_of(self, server):
         return f"mysql://app@127.0.0.1:{server.port}/bank"
@@ -231,6 +231,6 @@ class Mysql(MariaDb):
 
     def grants(self):
         return [
-            "GRANT XA_RECOVER_ADMIN ON *.* TO app",
+            "GRANT XA_RECOVER_ADMIN, REPLICATION CLIENT ON *.* TO app",
             "GRANT SELECT ON performance_schema.* TO app",
         ]

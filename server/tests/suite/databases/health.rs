@@ -74,9 +74,9 @@ async fn assert_reported_in_time(cluster: &Cluster, identity: &str, promoted: In
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL"]
-async fn after_a_failover_under_load_nobody_is_needed_until_the_former_primary_returns() {
+async fn after_a_failover_under_load_nobody_is_needed_until_only_the_former_primary_is_left() {
     let mut primary = PostgresServer::start(&["max_prepared_transactions=60"]).await;
-    let standby = primary.start_standby().await;
+    let mut standby = primary.start_standby().await;
     primary.replicate_synchronously().await;
     let dsn = format!(
         "postgres://app@127.0.0.1:{},127.0.0.1:{}/bank?target_session_attrs=read-write",
@@ -130,6 +130,10 @@ async fn after_a_failover_under_load_nobody_is_needed_until_the_former_primary_r
     for node in 1..=3 {
         cluster.wait_until("the node answers", async || cluster.client_of(node).list_resources().await.is_ok()).await;
     }
+    cluster.wait_for("doctor finds nothing", |_| cluster.run(1, &["doctor"]).status.success()).await;
+    prepare_orphan(&cluster, &standby).await;
+    cluster.wait_until("the leader skips the former primary", async || standby.prepared().await.is_empty()).await;
+    standby.kill();
     wait_for_finding(&cluster, &format!("unconfirmed identity {}", identity.replace("/2", "/1"))).await;
 }
 

@@ -98,6 +98,8 @@ async fn a_hung_transaction_without_a_timeout_gets_that_of_the_cluster() {
 #[ignore = "needs PostgreSQL and MariaDB"]
 async fn commits_are_refused_while_a_crash_could_lose_their_votes() {
     let test = Test::start("").await;
+    // Transfers commit until the leader has read a setting, and a fast machine would empty the account.
+    test.shop.superuser("shop").await.batch_execute("UPDATE account SET balance = 1000000").await.unwrap();
     assert_eq!(test.transfer().await.outcome, Outcome::Committed);
 
     let mut root = mysql_async::Conn::from_url(test.bank.url("root", "bank")).await.unwrap();
