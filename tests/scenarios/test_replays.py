@@ -96,6 +96,8 @@ class Replays(points.Points):
         sql(url, *SHOP)
         swap = "UPDATE item SET place = {2} WHERE id = {0}; UPDATE item SET place = {0} WHERE id = {1}"
         earlier = f"INSERT INTO orders VALUES (1); UPDATE item SET of_order = 1 WHERE id < 5; {swap.format(6, 7, 99)}"
+        # A repeat of this insert meets the place in another row, and must not replace that row.
+        earlier += f"; INSERT INTO item VALUES (100, NULL, 100, 0); {swap.format(100, 9, 101)}"
         folder, manifest = self.take("dump", WIDE_OVERLAP, self.before_the_snapshot(earlier))
         with connect(url) as db:
             prepare(db, "within", "UPDATE item SET moves = moves + 1 WHERE id = 6")
