@@ -1,27 +1,15 @@
 //! [`Inbox::apply`]: applies messages in an order, and sets aside those that can't be applied now.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use tracing::warn;
 
 use super::{
     Inbox,
-    database::{Database, Value},
+    database::Database,
     mark::{BLOCKED, LOWEST_VERSION, Mark},
+    parked::{EARLY, Parked, WENT_BACK, next_place, parked_at, unpark},
+    version_records::add_version_record,
 };
-use crate::{
-    Message,
-    event::micros,
-    headers::{from_headers, to_headers},
-    relay::BEHIND,
-};
-
-/// Why a message is parked that was not refused: those before it have not arrived.
-pub(super) const EARLY: &str = "early";
-
-/// Where reading the parked messages of a key begins.
-const FIRST: (i64, String) = (i64::MIN, String::new());
+use crate::{Message, relay::BEHIND};
 
 /// In which order a consumer applies the messages of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +18,8 @@ pub enum Order {
     Any,
     /// As they arrive. A refused message holds back the later ones of its key.
     Arrival,
-    /// By their version: 1, 2, 3 … A message that arrives early is parked until those before it are applied.
+    /// By their version: 1, 2, 3 … A message that arrives early is parked until those before it are applied. So is
+    /// a new message with a known version, until an operator decides: its producer went back in time.
     Version,
 }
 
@@ -41,7 +30,7 @@ pub enum Applied {
     Now,
     /// It was applied or parked before.
     Before,
-    /// It was refused, or waits for an earlier message of its key.
+    /// It was refused, waits for an earlier message of its key, or has the version of another message.
     Parked,
 }
 
@@ -64,19 +53,6 @@ impl<E> From<E> for NotApplied<E> {
     fn from(error: E) -> Self {
         Self::Failed(error)
     }
-}
-
-/// A message that was set aside.
-struct Parked {
-    id: String,
-    /// The error tells how the row is damaged. Such a row holds back others as a refused message does.
-    message: Result<Message, String>,
-    order: Order,
-    /// Grows with each message of a key. The version, if that is the order.
-    place: i64,
-    reason: String,
-    /// An operator has requested that it is applied.
-    released: bool,
 }
 
 impl Inbox {
@@ -110,7 +86,7 @@ impl Inbox {
         }
         let applied = if order == Order::Version {
             self.park(database, message, Order::Any, "the message has no version of 1 or more").await?
-        } else if order == Order::Arrival && self.next_parked(database, key, &FIRST).await?.is_some() {
+        } else if order == Order::Arrival && next_place(database, &self.consumer, key, i64::MIN).await?.is_some() {
             self.park(database, message, order, BEHIND).await?
         } else if let Err(reason) = self.run(database, message, Mark::Id, &mut handler).await? {
             self.park(database, message, order, &reason).await?
@@ -134,13 +110,23 @@ impl Inbox {
         if last < LOWEST_VERSION {
             return self.fail_blocked(database, message).await;
         }
-        if version <= last {
+        if self.is_repeat(database, message, version, last).await? {
             return Ok(self.count_repeat());
         }
-        match self.parked_reason(database, message).await?.as_deref() {
-            Some(BLOCKED) => return self.fail_blocked(database, message).await,
+        let mut same_version = parked_at(database, &self.consumer, key, version).await?;
+        same_version.retain(|parked| parked.order == Order::Version);
+        match same_version.iter().find(|parked| parked.id == message.event.id.to_string()) {
+            Some(own) if own.reason == BLOCKED => return self.fail_blocked(database, message).await,
             Some(_) => return Ok(self.count_repeat()),
             None => {}
+        }
+        if version <= last {
+            // Later versions would be applied over the gap. So the key goes back with its producer, and they are early.
+            self.set_version(database, key, version - 1).await?;
+            return self.park(database, message, Order::Version, WENT_BACK).await;
+        }
+        if !same_version.is_empty() {
+            return self.park(database, message, Order::Version, WENT_BACK).await;
         }
         if version > last + 1 {
             return self.park(database, message, Order::Version, EARLY).await;
@@ -149,6 +135,7 @@ impl Inbox {
             return self.park(database, message, Order::Version, &reason).await;
         }
         self.set_version(database, key, version).await?;
+        add_version_record(database, &self.consumer, message, version, last).await?;
         self.apply_parked(database, key, version, handler).await?;
         self.counters.record(true);
         Ok(Applied::Now)
@@ -169,7 +156,7 @@ impl Inbox {
         let (end, ran) = match handler(database, message).await {
             Ok(()) => ("RELEASE SAVEPOINT verdict_inbox", Ok(())),
             Err(NotApplied::Refused(reason)) => {
-                let is_reserved = [BEHIND, EARLY, BLOCKED].contains(&reason.as_str());
+                let is_reserved = [BEHIND, EARLY, BLOCKED, WENT_BACK].contains(&reason.as_str());
                 let reason = if is_reserved { format!("refused: {reason}") } else { reason };
                 ("ROLLBACK TO SAVEPOINT verdict_inbox", Err(reason))
             }
@@ -222,177 +209,108 @@ impl Inbox {
         handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
     ) -> Result<u64, D::Error> {
         let mut applied = 0;
-        let mut cursor = FIRST;
-        let mut is_held_back = false;
-        while let Some(parked) = self.next_parked(database, key, &cursor).await? {
-            let place = parked.place;
-            let id = parked.id;
-            cursor = (place, id.clone());
-            // Another message had the same version.
-            let is_old = parked.order == Order::Version && place <= last;
-            let is_next = match parked.order {
-                Order::Any => parked.released,
-                Order::Arrival => parked.released || parked.reason == BEHIND,
-                Order::Version => is_old || place == last + 1 && (parked.released || parked.reason == EARLY),
-            };
-            if !is_next {
-                if parked.order == Order::Any {
-                    continue;
+        let mut place = i64::MIN;
+        while let Some(next) = next_place(database, &self.consumer, key, place).await? {
+            place = next;
+            for mut parked in parked_at(database, &self.consumer, key, place).await? {
+                if parked.order == Order::Version && place <= last {
+                    last = place - 1;
+                    self.go_back_to(database, key, &mut parked).await?;
                 }
-                is_held_back = true;
-                break;
-            }
-            let ran = match parked.message {
-                _ if is_old => Ok(()),
-                // A redrive of all keys must not repeat its work.
-                Ok(message) if parked.reason == BLOCKED => {
-                    self.log_blocked(&message);
-                    Err(parked.reason)
+                if parked.is_due(last) && self.retry(database, key, &parked, handler).await? {
+                    applied += 1;
+                    if parked.order == Order::Version {
+                        last = place;
+                    }
+                } else if parked.order != Order::Any {
+                    // The others follow this one. Until then the key must not keep other keys from their turn.
+                    let update = "UPDATE verdict_inbox_parked SET released = 0 \
+                                  WHERE consumer = ? AND event_key = ? AND released = 1";
+                    database.execute(update, vec![self.consumer(), key.into()]).await?;
+                    return Ok(applied);
                 }
-                Ok(message) => self.run(database, &message, Mark::Parked, handler).await?,
-                Err(error) => {
-                    warn!(consumer = self.consumer, event = id, key, error, "a row of verdict_inbox_parked is damaged");
-                    Err(format!("its row is damaged, repair or skip it: {error}"))
-                }
-            };
-            if let Err(reason) = ran {
-                let update = "UPDATE verdict_inbox_parked SET reason = ?, released = 0 WHERE consumer = ? AND id = ?";
-                database.execute(update, vec![reason.into(), self.consumer(), id.into()]).await?;
-                if parked.order == Order::Any {
-                    continue;
-                }
-                is_held_back = true;
-                break;
             }
-            let delete = "DELETE FROM verdict_inbox_parked WHERE consumer = ? AND id = ?";
-            database.execute(delete, vec![self.consumer(), id.into()]).await?;
-            if parked.order == Order::Version && !is_old {
-                last = place;
-                self.set_version(database, key, last).await?;
-            }
-            if !is_old {
-                applied += 1;
-                self.counters.record(true);
-            }
-        }
-        if is_held_back {
-            // They follow the one that holds them back. Until then this key must not keep others from their turn.
-            let update =
-                "UPDATE verdict_inbox_parked SET released = 0 WHERE consumer = ? AND event_key = ? AND released = 1";
-            database.execute(update, vec![self.consumer(), key.into()]).await?;
         }
         Ok(applied)
     }
 
-    async fn set_version<D: Database>(&self, database: &mut D, key: &str, version: i64) -> Result<(), D::Error> {
-        let update = "UPDATE verdict_inbox_key SET version = ? WHERE consumer = ? AND event_key = ?";
-        database.execute(update, vec![version.into(), self.consumer(), key.into()]).await.map(drop)
-    }
-
-    async fn parked_reason<D: Database>(
-        &self,
-        database: &mut D,
-        message: &Message,
-    ) -> Result<Option<String>, D::Error> {
-        let parked = format!("SELECT reason FROM verdict_inbox_parked WHERE consumer = ? AND id = ?{}", D::FOR_UPDATE);
-        let values = vec![self.consumer(), message.event.id.to_string().into()];
-        Ok(database.query(&parked, values).await?.first().map(|row| row[0].text().to_owned()))
-    }
-
-    async fn park<D: Database>(
-        &self,
-        database: &mut D,
-        message: &Message,
-        order: Order,
-        reason: &str,
-    ) -> Result<Applied, D::Error> {
-        let key = message.event.key.as_str();
-        let place = match (order, message.event.version) {
-            (Order::Version, Some(version)) => version,
-            _ => {
-                lock_key(database, &self.consumer, key).await?;
-                self.last_place(database, key).await? + 1
-            }
-        };
-        if reason != BEHIND && reason != EARLY {
-            warn!(consumer = self.consumer, event = %message.event.id, key, reason, "parked a message that was refused");
+    /// Another message has taken the version of a parked one. Makes that version the next again, for an operator to decide.
+    async fn go_back_to<D: Database>(&self, database: &mut D, key: &str, parked: &mut Parked) -> Result<(), D::Error> {
+        self.set_version(database, key, parked.place - 1).await?;
+        if parked.reason == EARLY && !parked.released {
+            warn!(consumer = self.consumer, event = parked.id, key, reason = WENT_BACK, "parked a message");
+            WENT_BACK.clone_into(&mut parked.reason);
+            self.park_again(database, &parked.id, WENT_BACK).await?;
         }
-        let headers: BTreeMap<_, _> = to_headers(message).into_iter().collect();
-        let insert = "INSERT INTO verdict_inbox_parked \
-                      (consumer, id, event_key, place, apply_order, topic, payload, headers, reason, released, parked_at) \
-                      VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?)";
-        let values = vec![
-            self.consumer(),
-            message.event.id.to_string().into(),
-            key.into(),
-            place.into(),
-            (order as i64).into(),
-            message.event.topic.as_str().into(),
-            Value::Bytes(message.event.payload.to_vec()),
-            // Maps of strings can always be written.
-            serde_json::to_string(&headers).unwrap_or_default().into(),
-            reason.into(),
-            micros(std::time::SystemTime::now()).into(),
-        ];
-        database.insert(insert, values).await?;
-        Ok(Applied::Parked)
+        Ok(())
     }
 
-    async fn last_place<D: Database>(&self, database: &mut D, key: &str) -> Result<i64, D::Error> {
-        let last = format!(
-            "SELECT place FROM verdict_inbox_parked WHERE consumer = ? AND event_key = ? ORDER BY place DESC LIMIT 1{}",
-            D::FOR_UPDATE
-        );
-        let rows = database.query(&last, vec![self.consumer(), key.into()]).await?;
-        Ok(rows.first().map_or(0, |row| row[0].integer()))
-    }
-
-    /// The first parked message of a key behind this place and id.
-    async fn next_parked<D: Database>(
+    /// Runs the handler for a parked message. Returns `false` if the message stays parked.
+    async fn retry<D: Database>(
         &self,
         database: &mut D,
         key: &str,
-        (place, id): &(i64, String),
-    ) -> Result<Option<Parked>, D::Error> {
-        let next = format!(
-            "SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked \
-             WHERE consumer = ? AND event_key = ? AND (place > ? OR place = ? AND id > ?) ORDER BY place, id LIMIT 1{}",
-            D::FOR_UPDATE
-        );
-        let values = vec![self.consumer(), key.into(), (*place).into(), (*place).into(), id.as_str().into()];
-        let rows = database.query(&next, values).await?;
-        let Some([id, place, order, reason, released, payload, headers]) = rows.first().map(Vec::as_slice) else {
-            return Ok(None);
+        parked: &Parked,
+        handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
+    ) -> Result<bool, D::Error> {
+        let ran = match &parked.message {
+            // A redrive of all keys must not repeat its work.
+            Ok(message) if parked.reason == BLOCKED => {
+                self.log_blocked(message);
+                Err(BLOCKED.to_owned())
+            }
+            Ok(message) => self.run(database, message, Mark::Parked, handler).await?.map(|()| message),
+            Err(error) => {
+                warn!(
+                    consumer = self.consumer,
+                    event = parked.id,
+                    key,
+                    error,
+                    "a row of verdict_inbox_parked is damaged"
+                );
+                Err(format!("its row is damaged, repair or skip it: {error}"))
+            }
         };
-        let order =
-            [Order::Any, Order::Arrival, Order::Version].into_iter().find(|known| *known as i64 == order.integer());
-        Ok(Some(Parked {
-            id: id.text().to_owned(),
-            message: order.ok_or_else(|| "unknown apply_order".to_owned()).and_then(|_| read_message(headers, payload)),
-            order: order.unwrap_or(Order::Arrival),
-            place: place.integer(),
-            reason: reason.text().to_owned(),
-            released: released.integer() == 1,
-        }))
+        let message = match ran {
+            Ok(message) => message,
+            Err(reason) => return self.park_again(database, &parked.id, &reason).await.map(|()| false),
+        };
+        unpark(database, &self.consumer, &parked.id).await?;
+        if parked.order == Order::Version {
+            self.set_version(database, key, parked.place).await?;
+            add_version_record(database, &self.consumer, message, parked.place, parked.place - 1).await?;
+        }
+        Ok(self.counters.record(true))
     }
-}
 
-fn read_message(headers: &Value, payload: &Value) -> Result<Message, String> {
-    let headers: BTreeMap<String, String> =
-        serde_json::from_str(headers.text()).map_err(|error| format!("headers: {error}"))?;
-    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let payload = match payload {
-        Value::Bytes(bytes) => bytes.as_slice(),
-        Value::Text(text) => text.as_bytes(),
-        Value::Null | Value::Integer(_) => return Err("the payload is neither bytes nor text".to_owned()),
-    };
-    from_headers(headers, Bytes::copy_from_slice(payload)).map_err(|error| error.to_string())
+    pub(super) async fn set_version<D: Database>(
+        &self,
+        database: &mut D,
+        key: &str,
+        version: i64,
+    ) -> Result<(), D::Error> {
+        let update = "UPDATE verdict_inbox_key SET version = ? WHERE consumer = ? AND event_key = ?";
+        database.execute(update, vec![version.into(), self.consumer(), key.into()]).await.map(drop)
+    }
 }
 
 /// Locks a key, so that one consumer at a time works on it. Returns the last applied version.
 pub(super) async fn lock_key<D: Database>(database: &mut D, consumer: &str, key: &str) -> Result<i64, D::Error> {
-    let lock = "INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, 0) ";
-    database.execute(&format!("{lock}{}", D::LOCK_EXISTING_KEY), vec![consumer.into(), key.into()]).await?;
+    lock_key_from(database, consumer, key, 0).await
+}
+
+/// The same, and a new key gets the version `initial`.
+pub(super) async fn lock_key_from<D: Database>(
+    database: &mut D,
+    consumer: &str,
+    key: &str,
+    initial: i64,
+) -> Result<i64, D::Error> {
+    let lock = format!(
+        "INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, ?) {}",
+        D::LOCK_EXISTING_KEY
+    );
+    database.execute(&lock, vec![consumer.into(), key.into(), initial.into()]).await?;
     let version =
         format!("SELECT version FROM verdict_inbox_key WHERE consumer = ? AND event_key = ?{}", D::FOR_UPDATE);
     let rows = database.query(&version, vec![consumer.into(), key.into()]).await?;

@@ -11,7 +11,7 @@ use super::Inbox;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Messages that a handler has accepted, or that were new to `once`, `newer` or `begin_effect`.
+    /// Messages that a handler has accepted, or that were new to `once`, `newer`, `newer_event` or `begin_effect`.
     pub applied: u64,
     /// Messages that were known already, or outdated by a later version.
     pub repeated: u64,

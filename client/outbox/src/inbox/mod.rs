@@ -6,8 +6,12 @@ mod counts;
 mod database;
 mod mark;
 pub mod operator;
+mod parked;
+mod version_records;
 
 use std::{sync::Arc, time::Duration};
+
+use tracing::warn;
 
 pub use self::{
     apply::{Applied, NotApplied, Order},
@@ -74,7 +78,7 @@ impl Inbox {
     }
 
     /// Records that the transaction applies this version of a key. Returns `false` if a later one, or this one, has been
-    /// applied: then skip the message. For messages that hold the whole state.
+    /// applied: then skip the message. It cannot notice a producer that went back: for an event, use [`Self::newer_event`].
     ///
     /// # Errors
     /// The database's errors. Roll the transaction back.
@@ -88,6 +92,35 @@ impl Inbox {
         let changed =
             database.execute(update, vec![version.into(), self.consumer(), key.into(), version.into()]).await?;
         Ok(self.counters.record(changed == 1))
+    }
+
+    /// For messages that hold the whole state. Records that the transaction applies this one, unless a later state or this one
+    /// has been applied: then it returns `false`, and you skip the message.
+    ///
+    /// The higher version is the later state, and a message without one has version 0. If a producer went back and uses
+    /// versions again, it is the message that was written later.
+    ///
+    /// # Errors
+    /// The database's errors. Roll the transaction back.
+    pub async fn newer_event<D: Database>(&self, mut database: D, message: &Message) -> Result<bool, D::Error> {
+        database.require_transaction().await?;
+        let database = &mut database;
+        let key = message.event.key.as_str();
+        let version = message.event.version.unwrap_or(0);
+        let last = apply::lock_key_from(database, &self.consumer, key, version.saturating_sub(1)).await?;
+        if self.is_repeat(database, message, version, last).await? {
+            return Ok(self.counters.record(false));
+        }
+        if version <= last {
+            let text = "received a new message with a known version: its producer went back";
+            warn!(consumer = self.consumer, event = %message.event.id, key, version, "{text}");
+            if !self.is_written_after(database, message, last).await? {
+                return Ok(self.counters.record(false));
+            }
+        }
+        self.set_version(database, key, version).await?;
+        version_records::add_version_record(database, &self.consumer, message, version, last).await?;
+        Ok(self.counters.record(true))
     }
 
     /// Records that an effect outside the database begins: a payment, an SMS. Commit before you cause it.

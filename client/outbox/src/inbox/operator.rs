@@ -5,8 +5,10 @@ use std::{collections::BTreeMap, time::SystemTime};
 use serde::Serialize;
 
 use super::{
-    apply::{EARLY, Order, lock_key},
+    apply::{Order, lock_key},
     database::Database,
+    parked::{EARLY, Parked, next_place, parked_at, unpark},
+    version_records::add_version_record,
 };
 use crate::{event::micros, relay::BEHIND};
 
@@ -27,7 +29,7 @@ pub struct ParkedMessage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Skipped {
-    /// The refused message with this id. It is deleted.
+    /// The message with this id, which was refused or has the version of another one. It is deleted.
     Refused(String),
     /// Messages up to this version, which have not arrived. If they arrive now, they have no effect.
     MissingUpTo(i64),
@@ -41,7 +43,7 @@ pub enum Skipped {
 /// The database's errors.
 pub async fn parked<D: Database>(mut database: D, limit: u32) -> Result<Vec<ParkedMessage>, D::Error> {
     let parked = "SELECT consumer, id, topic, event_key, reason, parked_at, released FROM verdict_inbox_parked \
-                  ORDER BY consumer, event_key, place LIMIT ?";
+                  ORDER BY consumer, event_key, place, parked_at LIMIT ?";
     let now = micros(SystemTime::now());
     let rows = database.query(parked, vec![i64::from(limit).into()]).await?;
     let message = |row: &Vec<super::Value>| ParkedMessage {
@@ -80,45 +82,37 @@ pub async fn release<D: Database>(mut database: D, consumer: &str, key: Option<&
 pub async fn skip<D: Database>(mut database: D, consumer: &str, key: &str) -> Result<Option<Skipped>, D::Error> {
     let database = &mut database;
     let last = lock_key(database, consumer, key).await?;
-    let Some((id, place, order, reason)) = first_parked(database, consumer, key).await? else { return Ok(None) };
-    let is_versioned = order == Order::Version as i64;
-    let skipped = if reason == BEHIND {
-        Skipped::Nothing
-    } else if reason == EARLY {
-        Skipped::MissingUpTo(place - 1)
-    } else {
-        let delete = "DELETE FROM verdict_inbox_parked WHERE consumer = ? AND id = ?";
-        database.execute(delete, vec![consumer.into(), id.as_str().into()]).await?;
-        Skipped::Refused(id)
+    let Some(first) = first_parked(database, consumer, key).await? else { return Ok(None) };
+    let skipped = match first.reason.as_str() {
+        BEHIND => Skipped::Nothing,
+        EARLY => Skipped::MissingUpTo(first.place - 1),
+        _ => {
+            unpark(database, consumer, &first.id).await?;
+            Skipped::Refused(first.id)
+        }
     };
-    if is_versioned {
-        let applied = if reason == EARLY { place - 1 } else { place };
+    if first.order == Order::Version {
+        let applied = if first.reason == EARLY { first.place - 1 } else { first.place };
         let update = "UPDATE verdict_inbox_key SET version = ? WHERE consumer = ? AND event_key = ?";
         database.execute(update, vec![applied.max(last).into(), consumer.into(), key.into()]).await?;
+        // Without a version record, the deleted message would be parked again if the broker repeats it.
+        if let (Skipped::Refused(_), Ok(message)) = (&skipped, &first.message) {
+            add_version_record(database, consumer, message, first.place, last).await?;
+        }
     }
     // The consumer looks for released messages, and goes on with those behind them.
-    if order != Order::Any as i64
-        && let Some((id, ..)) = first_parked(database, consumer, key).await?
+    if first.order != Order::Any
+        && let Some(next) = first_parked(database, consumer, key).await?
     {
         let release = "UPDATE verdict_inbox_parked SET released = 1 WHERE consumer = ? AND id = ?";
-        database.execute(release, vec![consumer.into(), id.into()]).await?;
+        database.execute(release, vec![consumer.into(), next.id.into()]).await?;
     }
     Ok(Some(skipped))
 }
 
-/// The id, the place, the order and the reason of the first parked message of a key.
-async fn first_parked<D: Database>(
-    database: &mut D,
-    consumer: &str,
-    key: &str,
-) -> Result<Option<(String, i64, i64, String)>, D::Error> {
-    let first = "SELECT id, place, apply_order, reason FROM verdict_inbox_parked WHERE consumer = ? AND event_key = ? \
-                 ORDER BY place, id LIMIT 1";
-    let rows = database.query(first, vec![consumer.into(), key.into()]).await?;
-    let row = |row: &Vec<super::Value>| {
-        (row[0].text().to_owned(), row[1].integer(), row[2].integer(), row[3].text().to_owned())
-    };
-    Ok(rows.first().map(row))
+async fn first_parked<D: Database>(database: &mut D, consumer: &str, key: &str) -> Result<Option<Parked>, D::Error> {
+    let Some(place) = next_place(database, consumer, key, i64::MIN).await? else { return Ok(None) };
+    Ok(parked_at(database, consumer, key, place).await?.into_iter().next())
 }
 
 /// The parked messages of one consumer.

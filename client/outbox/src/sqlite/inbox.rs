@@ -29,6 +29,11 @@ impl Inbox {
         ready(self.0.newer(Blocking(transaction), key, version))
     }
 
+    /// See [`crate::Inbox::newer_event`].
+    pub fn newer_event(&self, transaction: &Connection, message: &Message) -> Result<bool> {
+        ready(self.0.newer_event(Blocking(transaction), message))
+    }
+
     /// See [`crate::Inbox::apply`].
     pub fn apply(
         &self,

@@ -130,12 +130,21 @@ macro_rules! check_inbox {
         let skipped = operator::skip($transaction, "by version", "wallet 7").await.unwrap();
         assert_eq!(skipped, Some(Skipped::MissingUpTo(2)));
         assert_eq!(inbox.apply_released($transaction, accept).await.unwrap(), 1);
-        assert_eq!(
-            inbox.apply($transaction, &self::version(2), Order::Version, accept).await.unwrap(),
-            Applied::Before
-        );
+        let second = Message { written_at: third.written_at, ..self::version(2) };
+        assert_eq!(inbox.apply($transaction, &second, Order::Version, accept).await.unwrap(), Applied::Before);
         let unnumbered = inbox.apply($transaction, &message, Order::Version, accept).await.unwrap();
         assert_eq!(unnumbered, Applied::Parked);
+
+        // A producer that went back uses a version again.
+        let inbox = Inbox::new("restored", WINDOW);
+        let [lost, new, next] = [1, 1, 2].map(self::version);
+        assert_eq!(inbox.apply($transaction, &lost, Order::Version, accept).await.unwrap(), Applied::Now);
+        for message in [&new, &next] {
+            assert_eq!(inbox.apply($transaction, message, Order::Version, accept).await.unwrap(), Applied::Parked);
+        }
+        assert_eq!(inbox.apply($transaction, &lost, Order::Version, accept).await.unwrap(), Applied::Before);
+        assert_eq!(operator::release($transaction, "restored", None).await.unwrap(), 2);
+        assert_eq!(inbox.apply_released($transaction, accept).await.unwrap(), 2);
 
         // Keys whose messages are refused again do not keep others from their turn.
         let inbox = Inbox::new("many keys", WINDOW);

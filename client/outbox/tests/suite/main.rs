@@ -13,6 +13,7 @@ mod order;
 mod parking;
 mod refusals;
 mod relay;
+mod restored_producer;
 mod reused_numbers;
 mod row_security;
 mod rows;
