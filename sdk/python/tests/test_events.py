@@ -6,6 +6,7 @@ Usage: python test_events.py PATH_OF_THE_VERDICT_BINARY
 import asyncio
 import contextlib
 import copy
+import dataclasses
 import itertools
 import logging
 import random
@@ -37,6 +38,11 @@ UNBLOCK = [
     "UPDATE verdict_inbox_parked SET reason = 'unblocked', released = 1 "
     "WHERE reason = 'blocked: its handler ended the transaction'",
 ]
+
+
+def versioned_events(versions: list[int], first_second: int) -> list[verdict.Event]:
+    """One each second."""
+    return [new_event("k", version, written_at=second * 10**6) for second, version in enumerate(versions, first_second)]
 
 
 class Consumer:
@@ -88,8 +94,9 @@ class Counts(unittest.TestCase):
             inbox.newer(db, "state", 1)
             inbox.begin_effect(db, effect)
             self.assertEqual(inbox.counts(), verdict.InboxCounts(4, repeated))
-        for version, counts in [(2, (0, 0)), (1, (2, 0)), (1, (2, 1))]:
-            twin.apply(db, new_event("k", version=version), Order.VERSION, lambda *_: None)
+        first, second = new_event("k", 1), new_event("k", 2)
+        for versioned, counts in [(second, (0, 0)), (first, (2, 0)), (first, (2, 1))]:
+            twin.apply(db, versioned, Order.VERSION, lambda *_: None)
             self.assertEqual(twin.counts(), verdict.InboxCounts(*counts))
         expected = r"""# TYPE verdict_inbox_applied_total counter
 verdict_inbox_applied_total{consumer="a\"\\\n"} 6
@@ -189,7 +196,7 @@ class Events(unittest.TestCase):
             user = self.user_with(server, verdict_inbox="INSERT, SELECT, UPDATE", verdict_inbox_parked="SELECT")
             self.check_privileges(user, Order.ANY, [1])
         grants = {"verdict_inbox_key": "SELECT, INSERT, UPDATE", "verdict_inbox_parked": "SELECT, INSERT, DELETE"}
-        user = self.user_with(self.mariadb, **grants)
+        user = self.user_with(self.mariadb, verdict_inbox="SELECT, INSERT, UPDATE", **grants)
         self.check_privileges(user, Order.VERSION, [2, 1], "UPDATE on verdict_inbox_parked")
 
     def test_a_handlers_commit_in_sqlalchemy_waits_for_the_inbox(self):
@@ -337,6 +344,74 @@ class Events(unittest.TestCase):
             self.assertEqual(library.server.state()[0], 104)
 
         for_each(self, self.drivers, scenario)
+
+    def test_new_events_of_a_restored_producer_are_parked_until_a_redrive(self) -> None:
+        def scenario(library):
+            # At 98 the new primary's clock is behind.
+            for restored_at in (200, 98):
+                consumer = Consumer(library)
+                old = [*versioned_events([1, 2], 1), *versioned_events([3, 4], 102)]
+                new = versioned_events([3, 4, 5], restored_at)
+                results = yield from consumer.apply(Order.VERSION, *old, *new, *old, *new)
+                self.assertEqual(results, [Applied.NOW] * 4 + [Applied.PARKED] * 3 + [Applied.BEFORE] * 7)
+                reason = f"SELECT reason FROM verdict_inbox_parked WHERE consumer = '{consumer.name}' AND place = 3"
+                self.assertIn("the producer went back", library.server.value(reason))
+                self.assertEqual((yield from consumer.operate("redrive", "k")), 3)
+                self.assertEqual((yield from consumer.apply(Order.VERSION, *old, *new)), [Applied.BEFORE] * 7)
+                self.assertEqual(consumer.applied, old + new)
+
+        for_each(self, self.drivers, scenario)
+
+    def test_events_without_version_records_stay_repeats_and_hide_no_new_event(self) -> None:
+        def scenario(library):
+            consumer = Consumer(library)
+            # The transaction of version 4 began before that of version 2.
+            old = [*versioned_events([1, 2], 3), *versioned_events([3, 4], 1)]
+            new = versioned_events([2, 3], 1000)
+            # This leaves no version record, as release 0.1.5 did.
+            yield from consumer.call("newer", "k", 2)
+            self.assertEqual((yield from consumer.apply(Order.VERSION, *old)), [Applied.BEFORE] * 2 + [Applied.NOW] * 2)
+            self.assertEqual((yield from consumer.call("clean")), 1)
+            results = yield from consumer.apply(Order.VERSION, *old, *new, *old)
+            self.assertEqual(results, [Applied.BEFORE] * 4 + [Applied.PARKED] * 2 + [Applied.BEFORE] * 4)
+            self.assertEqual((yield from consumer.operate("skip", "k")), 1)
+            self.assertEqual((yield from consumer.apply(Order.VERSION, *old, *new)), [Applied.BEFORE] * 6)
+
+        for_each(self, self.drivers, scenario)
+
+    def test_of_two_early_events_with_one_version_none_is_lost(self) -> None:
+        def scenario(library):
+            consumer = Consumer(library)
+            events = versioned_events([1, 2, 2, 3], 1)
+            yield from consumer.apply(Order.VERSION, *events[1:])
+            # As release 0.1.5 has parked them.
+            library.server.sql(f"UPDATE verdict_inbox_parked SET reason = 'early' WHERE consumer = '{consumer.name}'")
+            yield from consumer.apply(Order.VERSION, events[0])
+            self.assertEqual(consumer.applied, events[:2])
+            yield from consumer.operate("redrive", "k")
+            self.assertEqual(consumer.applied, events)
+
+        for_each(self, self.drivers, scenario)
+
+    def test_the_state_that_was_written_last_wins(self) -> None:
+        def scenario(library):
+            consumer = Consumer(library)
+            one, two, three, four = versioned_events([1, 2, 3, 4], 100)
+            new = versioned_events([3, 4, 5], 110)
+            applied = []
+            for event in (one, three, two, four, new[0], three, four, *new):
+                if (yield from consumer.call("newer_event", event)):
+                    applied.append(event)
+            self.assertEqual(applied, [one, three, four, *new])
+
+        for_each(self, self.libraries, scenario)
+
+    def test_all_sdks_write_the_same_version_record(self) -> None:
+        with contextlib.closing(self.sqlite.connect()) as db:
+            db.execute("BEGIN")
+            verdict.Inbox("same").newer_event(db, dataclasses.replace(new_event("trip 7", 1), id=uuid.UUID(int=0)))
+            records = db.execute("SELECT id FROM verdict_inbox WHERE consumer = 'same'").fetchall()
+        self.assertEqual(records, [("043dcc104586063800000000000000112c93",)])
 
     def test_order_of_arrival(self):
         def scenario(library):

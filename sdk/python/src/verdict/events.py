@@ -79,8 +79,16 @@ class Inbox(BaseInbox):
         return run(self._once(connection, event))
 
     def newer(self, connection: Any, key: str, version: int) -> bool:
-        """For events that hold the whole state. False if this version or a later one was applied: then skip it."""
+        """False if this version or a later one was applied. Only `newer_event` notices a producer that went back."""
         return run(self._newer(connection, key, version))
+
+    def newer_event(self, connection: Any, event: Event) -> bool:
+        """For events that hold the whole state. False if a later state or this one was applied: then skip it.
+
+        The higher version is the later state, and an event without one has version 0. If a producer went back and uses
+        versions again, it is the event that was written later.
+        """
+        return run(self._newer_event(connection, event))
 
     def apply(self, connection: Any, event: Event, order: Order, handler: Callable[[Any, Event], object]) -> Applied:
         """Calls `handler(connection, event)` once and in this order, also for parked events whose turn has come.
@@ -131,6 +139,11 @@ class AsyncInbox(BaseInbox):
     async def newer(self, connection: Any, key: str, version: int) -> bool:
         """Like `Inbox.newer`."""
         return await run_async(self._newer(connection, key, version))
+
+    @must_be_awaited
+    async def newer_event(self, connection: Any, event: Event) -> bool:
+        """Like `Inbox.newer_event`."""
+        return await run_async(self._newer_event(connection, event))
 
     @must_be_awaited
     async def apply(self, connection: Any, event: Event, order: Order, handler: Callable[[Any, Event], Awaitable[object]]) -> Applied:

@@ -15,7 +15,7 @@ class InboxCounts:
     """An event that is rolled back and comes again counts as applied twice."""
 
     applied: int
-    """Events that a handler has accepted, or that were new to `once`, `newer` or `begin_effect`."""
+    """Events that a handler has accepted, or that were new to `once`, `newer`, `newer_event` or `begin_effect`."""
     repeated: int
     """Events that were known already, or outdated by a later version."""
 

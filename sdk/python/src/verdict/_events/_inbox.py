@@ -13,7 +13,7 @@ from .._adapters._sessions import open_session
 from .._event import Event
 from .._rpc._calls import Steps
 from ._counts import Counters, InboxCounts, to_prometheus
-from ._ordering import Applied, Applier, Handler, Order, remember
+from ._ordering import Applied, Applier, Handler, Order, newer_event, remember
 from ._outbox import check_names, require_transaction
 from ._privileges import Privileges
 
@@ -90,6 +90,10 @@ class BaseInbox:
         update = "UPDATE verdict_inbox_key SET version = ? WHERE consumer = ? AND event_key = ? AND version < ?"
         result = yield from driver.execute(update, version, self._consumer, key, version)
         return self._counters.record(result.changed == 1)
+
+    def _newer_event(self, connection: Any, event: Event) -> Steps[bool]:
+        driver = (yield from self._open(connection, in_transaction=True, key=event.key)).driver
+        return self._counters.record((yield from newer_event(driver, self._consumer, event)))
 
     def _apply(self, connection: Any, event: Event, order: Order, handler: Handler) -> Steps[Applied]:
         if not isinstance(order, Order):

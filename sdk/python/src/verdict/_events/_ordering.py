@@ -7,7 +7,7 @@ import json
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any
 
@@ -21,6 +21,7 @@ from .._rpc._calls import Steps
 from ..contract import Refusal
 from ._counts import Counters
 from ._privileges import MARK_ID, MARK_PARKED, Privileges
+from ._version_records import VersionRecords
 
 _log = logging.getLogger("verdict")
 
@@ -28,12 +29,17 @@ Handler = Callable[[Any, Event], object]
 
 # Why an event is parked that was not refused: an earlier one has not arrived, or is parked.
 _EARLY, _BEHIND = "early", "behind"
+# Why an event is parked whose version is known under another id.
+_WENT_BACK = "the producer went back: another event had this version"
+_BEFORE_FIRST_PLACE = -(2**63)
 _OF_KEY, _OF_ID = "WHERE consumer = ? AND event_key = ?", "WHERE consumer = ? AND id = ?"
+_SET_VERSION = f"UPDATE verdict_inbox_key SET version = ? {_OF_KEY}"
 # Marks of an event whose handler runs: in `finished`, in the version of its key, or as the reason of its parked row.
 # The call overwrites the mark or is rolled back, so it becomes durable only if the handler commits by itself.
 _RUNNING = 2
 _VERSION_OFFSET, _LOWEST_VERSION = 9 * 10**18, -4 * 10**18
 _BLOCKED = "blocked: its handler ended the transaction"
+_OWN_REASONS = (_EARLY, _BEHIND, _BLOCKED, _WENT_BACK)
 
 
 class Order(Enum):
@@ -44,7 +50,10 @@ class Order(Enum):
     ARRIVAL = 1
     """A refused event holds back the later ones of its key."""
     VERSION = 2
-    """1, 2, 3 … An event that arrives early is parked until those before it are applied."""
+    """1, 2, 3 … An event that arrives early is parked until those before it are applied.
+
+    So is a new event with a known version, until an operator decides: its producer went back in time.
+    """
 
 
 class Applied(Enum):
@@ -54,7 +63,7 @@ class Applied(Enum):
     BEFORE = "before"
     """It was applied or parked before."""
     PARKED = "parked"
-    """It was refused, or waits for an earlier event of its key."""
+    """It was refused, waits for an earlier event of its key, or has the version of another event."""
 
     def __bool__(self) -> bool:
         return self is Applied.NOW
@@ -82,6 +91,34 @@ def remember(driver: Driver, consumer: str, event: Event, *, finished: int = 1) 
     """Returns False if the event was remembered before."""
     insert = "INSERT INTO verdict_inbox (consumer, id, written_at, finished) VALUES (?, ?, ?, ?)"
     return driver.insert_new(insert, consumer, str(event.id), event.written_at, int(finished))
+
+
+def newer_event(driver: Driver, consumer: str, event: Event) -> Steps[bool]:
+    """Returns False if a later state of the event's key, or this one, was applied."""
+    records = VersionRecords(driver, consumer)
+    version = event.version or 0
+    last = yield from _lock_key(driver, consumer, event.key, initial=version - 1)
+    if (yield from records.is_repeat(event, version, last)):
+        return False
+    if version <= last:
+        text = "%r received event %s of key %r with a known version: its producer went back"
+        _log.warning(text, consumer, event.id, event.key)
+        if not (yield from records.is_written_after(event, last)):
+            return False
+    yield from driver.execute(_SET_VERSION, version, consumer, event.key)
+    yield from records.add(event, version, last)
+    return True
+
+
+def _lock_key(driver: Driver, consumer: str, key: str, *, initial: int = 0) -> Steps[int]:
+    """One consumer at a time works on a key. Returns the last applied version, and `initial` for a new key."""
+    existing = "ON CONFLICT (consumer, event_key) DO UPDATE SET version = verdict_inbox_key.version"
+    if driver.dialect == "mysql":
+        existing = "ON DUPLICATE KEY UPDATE version = version"
+    insert = f"INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, ?) {existing}"
+    yield from driver.execute(insert, consumer, key, initial)
+    lock = "" if driver.dialect == "sqlite" else "FOR UPDATE"
+    return int((yield from driver.value(f"SELECT version FROM verdict_inbox_key {_OF_KEY} {lock}", consumer, key)))
 
 
 def _blocked(event: Event) -> RuntimeError:
@@ -116,6 +153,7 @@ class Applier:
     ):
         self._session, self._db, self._consumer = session, session.driver, consumer
         self._connection, self._handler, self._counters, self._privileges = connection, handler, counters, privileges
+        self._records = VersionRecords(self._db, consumer)
         self._for_update = "" if self._db.dialect == "sqlite" else "FOR UPDATE"
 
     def apply(self, event: Event, order: Order) -> Steps[Applied]:
@@ -131,7 +169,7 @@ class Applier:
         applied = Applied.NOW
         if order is Order.VERSION:
             applied = yield from self._park(event, Order.ANY, "the message has no version of 1 or more")
-        elif order is Order.ARRIVAL and (yield from self._next_parked(event.key, None)):
+        elif order is Order.ARRIVAL and (yield from self._next_place(event.key, _BEFORE_FIRST_PLACE)) is not None:
             applied = yield from self._park(event, order, _BEHIND)
         elif (reason := (yield from self._run_handler(event, self._mark_id, is_marked=True))) is not None:
             applied = yield from self._park(event, order, reason)
@@ -142,18 +180,27 @@ class Applier:
         last = yield from self._lock_key(event.key)
         if last < _LOWEST_VERSION:
             raise _blocked(event)
-        if version <= last:
+        if (yield from self._records.is_repeat(event, version, last)):
             return Applied.BEFORE
-        parked = f"SELECT reason FROM verdict_inbox_parked {_OF_ID} {self._for_update}"
-        if (reason := (yield from self._db.value(parked, self._consumer, str(event.id)))) is not None:
-            if as_text(reason) == _BLOCKED:
+        same_version = [
+            each for each in (yield from self._parked_at(event.key, version)) if each.order is Order.VERSION
+        ]
+        if own := next((each for each in same_version if each.event.id == event.id), None):
+            if own.reason == _BLOCKED:
                 raise _blocked(event)
             return Applied.BEFORE
+        if version <= last:
+            # Later versions would be applied over the gap. So the key goes back with its producer, and they are early.
+            yield from self._set_version(event.key, version - 1)
+            return (yield from self._park(event, Order.VERSION, _WENT_BACK))
+        if same_version:
+            return (yield from self._park(event, Order.VERSION, _WENT_BACK))
         if version > last + 1:
             return (yield from self._park(event, Order.VERSION, _EARLY))
         if (reason := (yield from self._run_handler(event, self._mark_key))) is not None:
             return (yield from self._park(event, Order.VERSION, reason))
         yield from self._set_version(event.key, version)
+        yield from self._records.add(event, version, last)
         yield from self._apply_parked(event.key, version)
         return Applied.NOW
 
@@ -191,23 +238,36 @@ class Applier:
     def _apply_parked(self, key: str, last: int) -> Steps[int]:
         """The key is locked, and `last` is its version."""
         applied = 0
-        parked: _Parked | None = None
-        while parked := (yield from self._next_parked(key, parked)):
-            if parked.order is Order.VERSION and parked.place <= last:
-                # Another event had the same version.
-                yield from self._delete(parked)
-            elif parked.is_due(last) and (yield from self._retry(parked)):
-                yield from self._delete(parked)
-                applied += 1
-                if parked.order is Order.VERSION:
-                    last = parked.place
-                    yield from self._set_version(key, last)
-            elif parked.order is not Order.ANY:
-                # The others follow this one. Until then the key must not keep other keys from their turn.
-                update = f"UPDATE verdict_inbox_parked SET released = 0 {_OF_KEY} AND released = 1"
-                yield from self._db.execute(update, self._consumer, key)
-                break
+        place = _BEFORE_FIRST_PLACE
+        while (next_place := (yield from self._next_place(key, place))) is not None:
+            place = next_place
+            for found in (yield from self._parked_at(key, place)):
+                parked = found
+                if parked.order is Order.VERSION and place <= last:
+                    last = place - 1
+                    parked = yield from self._go_back_to(parked)
+                if parked.is_due(last) and (yield from self._retry(parked)):
+                    yield from self._delete(parked)
+                    applied += 1
+                    if parked.order is Order.VERSION:
+                        yield from self._set_version(key, place)
+                        yield from self._records.add(parked.event, place, last)
+                        last = place
+                elif parked.order is not Order.ANY:
+                    # The others follow this one. Until then the key must not keep other keys from their turn.
+                    update = f"UPDATE verdict_inbox_parked SET released = 0 {_OF_KEY} AND released = 1"
+                    yield from self._db.execute(update, self._consumer, key)
+                    return applied
         return applied
+
+    def _go_back_to(self, parked: _Parked) -> Steps[_Parked]:
+        """Another event has taken the version of a parked one. Makes it the next again, for an operator to decide."""
+        yield from self._set_version(parked.event.key, parked.place - 1)
+        if parked.reason != _EARLY or parked.is_released:
+            return parked
+        yield from self._park_again(parked.event, _WENT_BACK)
+        self._log_parked(parked.event, _WENT_BACK)
+        return replace(parked, reason=_WENT_BACK)
 
     def _retry(self, parked: _Parked) -> Steps[bool]:
         yield from self._privileges.require(self._db, MARK_PARKED)
@@ -216,7 +276,7 @@ class Applier:
         reason = _BLOCKED if is_blocked else (yield from self._run_handler(parked.event, self._park_again))
         if reason is not None:
             yield from self._park_again(parked.event, reason)
-            self._log_refusal(parked.event, reason)
+            self._log_parked(parked.event, reason)
         return reason is None
 
     def _run_handler(
@@ -232,7 +292,7 @@ class Applier:
         try:
             yield from self._session.in_savepoint(work)
         except Refusal as refusal:
-            return f"refused: {refusal.text}" if refusal.text in (_EARLY, _BEHIND, _BLOCKED) else refusal.text
+            return f"refused: {refusal.text}" if refusal.text in _OWN_REASONS else refusal.text
         except Exception as error:
             if not _is_savepoint_lost(error):
                 # After a conflict, MariaDB has rolled back everything. In any case the handler's error matters more.
@@ -256,21 +316,14 @@ class Applier:
             delete = f"DELETE FROM verdict_inbox {_OF_ID} AND finished = {_RUNNING}"
             yield from self._db.execute(delete, self._consumer, str(event.id))
 
-    def _log_refusal(self, event: Event, reason: str) -> None:
-        _log.warning("parked event %s of key %r, which %r refused: %r", event.id, event.key, self._consumer, reason)
+    def _log_parked(self, event: Event, reason: str) -> None:
+        _log.warning("%r parked event %s of key %r: %r", self._consumer, event.id, event.key, reason)
 
     def _lock_key(self, key: str) -> Steps[int]:
-        """One consumer at a time works on a key. Returns the last applied version."""
-        existing = "ON CONFLICT (consumer, event_key) DO UPDATE SET version = verdict_inbox_key.version"
-        if self._db.dialect == "mysql":
-            existing = "ON DUPLICATE KEY UPDATE version = version"
-        insert = f"INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, 0) {existing}"
-        yield from self._db.execute(insert, self._consumer, key)
-        query = f"SELECT version FROM verdict_inbox_key {_OF_KEY} {self._for_update}"
-        return int((yield from self._db.value(query, self._consumer, key)))
+        return _lock_key(self._db, self._consumer, key)
 
     def _set_version(self, key: str, version: int) -> Steps[None]:
-        yield from self._db.execute(f"UPDATE verdict_inbox_key SET version = ? {_OF_KEY}", version, self._consumer, key)
+        yield from self._db.execute(_SET_VERSION, version, self._consumer, key)
 
     def _delete(self, parked: _Parked) -> Steps[None]:
         yield from self._db.execute(f"DELETE FROM verdict_inbox_parked {_OF_ID}", self._consumer, str(parked.event.id))
@@ -282,7 +335,7 @@ class Applier:
             last = f"SELECT place FROM verdict_inbox_parked {_OF_KEY} ORDER BY place DESC LIMIT 1 {self._for_update}"
             place = ((yield from self._db.value(last, self._consumer, event.key)) or 0) + 1
         if reason not in (_EARLY, _BEHIND):
-            self._log_refusal(event, reason)
+            self._log_parked(event, reason)
         insert = """INSERT INTO verdict_inbox_parked
             (consumer, id, event_key, place, apply_order, topic, payload, headers, reason, released, parked_at)
             VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?)"""
@@ -291,17 +344,21 @@ class Applier:
         yield from self._db.insert_new(insert, *position, *content, reason, time.time_ns() // 1000)
         return Applied.PARKED
 
-    def _next_parked(self, key: str, after: _Parked | None) -> Steps[_Parked | None]:
-        place, event_id = (after.place, str(after.event.id)) if after else (-(2**63), "")
-        query = f"""SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked
-            {_OF_KEY} AND (place > ? OR place = ? AND id > ?) ORDER BY place, id LIMIT 1 {self._for_update}"""
-        rows = (yield from self._db.execute(query, self._consumer, key, place, place, event_id)).rows
-        if not rows:
-            return None
-        event_id, place, order, reason, released, payload, headers = rows[0]
-        try:
-            event = Event.read(json.loads(headers), bytes(payload))
-            return _Parked(event, place, Order(order), as_text(reason), released == 1)
-        except ValueError as error:
-            text = f"the parked event {event_id} of key {key!r} is damaged: repair or delete its row"
-            raise RuntimeError(text) from error
+    def _next_place(self, key: str, after: int) -> Steps[int | None]:
+        query = f"SELECT place FROM verdict_inbox_parked {_OF_KEY} AND place > ? ORDER BY place LIMIT 1"
+        return self._db.value(f"{query} {self._for_update}", self._consumer, key, after)
+
+    def _parked_at(self, key: str, place: int) -> Steps[list[_Parked]]:
+        """In the order in which they were written. There are several if a producer has used a version again."""
+        query = f"""SELECT id, apply_order, reason, released, payload, headers FROM verdict_inbox_parked
+            {_OF_KEY} AND place = ? ORDER BY parked_at, id {self._for_update}"""
+        result = yield from self._db.execute(query, self._consumer, key, place)
+        parked = []
+        for event_id, order, reason, released, payload, headers in result.rows:
+            try:
+                event = Event.read(json.loads(headers), bytes(payload))
+                parked.append(_Parked(event, place, Order(order), as_text(reason), released == 1))
+            except ValueError as error:
+                text = f"the parked event {event_id} of key {key!r} is damaged: repair or delete its row"
+                raise RuntimeError(text) from error
+        return sorted(parked, key=lambda each: each.event.written_at)
