@@ -5,9 +5,10 @@ import type { Work } from "../core/work.js";
 import { execute } from "../db/driver.js";
 import { Refusal } from "../participant/branch-table.js";
 import { type Event, versionOf } from "./events.js";
+import { addVersionRecord, isRepeat, isWrittenAfter } from "./inbox-version-records.js";
 import { BLOCKED, type InboxTables, LOWEST_VERSION, type Order, type Parked } from "./inbox-tables.js";
 
-/** `now`: the handler has applied the event. `before`: it is a repeat. `parked`: it was refused, or waits for another. */
+/** `now`: the handler has applied the event. `before`: it is a repeat. `parked`: it waits for another, or for an operator. */
 export type Applied = "now" | "before" | "parked";
 
 /** Throws `Refusal` if the event is refused. */
@@ -15,6 +16,7 @@ type Handle = (event: Event) => Work<void>;
 
 /** The reasons of events that were not refused: an earlier one is parked, or has not arrived. */
 const [BEHIND, EARLY] = ["behind", "early"];
+const WENT_BACK = "the producer went back: another event had this version";
 const ENDED = "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see docs/outbox.md#blocked-messages";
 
 export function* applyEvent(tables: InboxTables, event: Event, order: Order, handle: Handle): Work<Applied> {
@@ -29,7 +31,7 @@ export function* applyEvent(tables: InboxTables, event: Event, order: Order, han
   }
   let reason: string | undefined;
   if (order === "version") reason = "the message has no version of 1 or more";
-  else if (order === "arrival" && (yield* tables.nextParked(key))) reason = BEHIND;
+  else if (order === "arrival" && (yield* tables.nextPlace(key)) !== undefined) reason = BEHIND;
   else reason = yield* runHandler(tables, event, handle, "id");
   yield* tables.finish(event);
   return reason === undefined ? "now" : yield* park(tables, event, order === "version" ? "any" : order, reason);
@@ -38,15 +40,38 @@ export function* applyEvent(tables: InboxTables, event: Event, order: Order, han
 function* applyVersion(tables: InboxTables, event: Event, version: bigint, handle: Handle): Work<Applied> {
   const last = yield* tables.lockKey(event.key);
   if (last < LOWEST_VERSION) throw blocked(event);
-  if (version <= last) return "before";
-  const parkedFor = yield* tables.parkedReason(event);
-  if (parkedFor === BLOCKED) throw blocked(event);
-  if (parkedFor !== undefined) return "before";
+  if (yield* isRepeat(tables, event, version, last)) return "before";
+  const sameVersion = (yield* tables.parkedAt(event.key, version)).filter(({ order }) => order === "version");
+  const own = sameVersion.find((parked) => parked.event.id === event.id);
+  if (own?.reason === BLOCKED) throw blocked(event);
+  if (own) return "before";
+  if (version <= last) {
+    // Later versions would be applied over the gap. So the key goes back with its producer, and they are early.
+    yield* tables.setVersion(event.key, version - 1n);
+    return yield* park(tables, event, "version", WENT_BACK);
+  }
+  if (sameVersion.length > 0) return yield* park(tables, event, "version", WENT_BACK);
   const reason = version > last + 1n ? EARLY : yield* runHandler(tables, event, handle, "key");
   if (reason !== undefined) return yield* park(tables, event, "version", reason);
-  yield* tables.raiseVersion(event.key, version);
+  yield* tables.setVersion(event.key, version);
+  yield* addVersionRecord(tables, event, version, last);
   yield* applyParked(tables, event.key, version, handle);
   return "now";
+}
+
+/** False if a later state of the event's key, or this one, was applied. */
+export function* recordState(tables: InboxTables, event: Event): Work<boolean> {
+  const version = versionOf(event) ?? 0n;
+  const last = yield* tables.lockKey(event.key, version - 1n);
+  if (yield* isRepeat(tables, event, version, last)) return false;
+  if (version <= last) {
+    const what = `${tables.consumer} received event ${event.id} of key ${JSON.stringify(event.key)}`;
+    warn("VERDICT_WENT_BACK", `${what} with a known version: its producer went back`);
+    if (!(yield* isWrittenAfter(tables, event, last))) return false;
+  }
+  yield* tables.setVersion(event.key, version);
+  yield* addVersionRecord(tables, event, version, last);
+  return true;
 }
 
 function blocked({ id, key }: Event): Error {
@@ -57,24 +82,37 @@ function blocked({ id, key }: Event): Error {
 export function* applyParked(tables: InboxTables, key: string, version: bigint, handle: Handle): Work<number> {
   let last = version;
   let applied = 0;
-  for (let parked = yield* tables.nextParked(key); parked; parked = yield* tables.nextParked(key, parked)) {
-    const { event, order, place } = parked;
-    if (order === "version" && place <= last) {
-      // Another event had the same version.
-      yield* tables.unpark(event);
-    } else if (isNext(parked, last) && (yield* retry(tables, parked, handle))) {
-      applied += 1;
-      if (order === "version") {
-        last = place;
-        yield* tables.raiseVersion(key, last);
+  for (let place = yield* tables.nextPlace(key); place !== undefined; place = yield* tables.nextPlace(key, place)) {
+    for (let parked of yield* tables.parkedAt(key, place)) {
+      const { event, order } = parked;
+      if (order === "version" && place <= last) {
+        last = place - 1n;
+        parked = yield* goBackTo(tables, parked);
       }
-    } else if (order !== "any") {
-      // The rest follows this event. Until then the key must not keep other released keys from their turn.
-      yield* tables.cancelRelease(key);
-      break;
+      if (isNext(parked, last) && (yield* retry(tables, parked, handle))) {
+        applied += 1;
+        if (order === "version") {
+          yield* tables.setVersion(key, place);
+          yield* addVersionRecord(tables, event, place, last);
+          last = place;
+        }
+      } else if (order !== "any") {
+        // The rest follows this event. Until then the key must not keep other released keys from their turn.
+        yield* tables.cancelRelease(key);
+        return applied;
+      }
     }
   }
   return applied;
+}
+
+/** Another event has taken the version of a parked one. Makes that version the next again, for an operator to decide. */
+function* goBackTo(tables: InboxTables, parked: Parked): Work<Parked> {
+  yield* tables.setVersion(parked.event.key, parked.place - 1n);
+  if (parked.reason !== EARLY || parked.released) return parked;
+  yield* tables.parkAgain(parked.event, WENT_BACK);
+  warnParked(tables, parked.event, WENT_BACK);
+  return { ...parked, reason: WENT_BACK };
 }
 
 function isNext({ order, place, reason, released }: Parked, last: bigint): boolean {
@@ -138,7 +176,7 @@ function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: Mar
       yield* forget(tables, event, row);
       throw error;
     }
-    refusal = [BEHIND, EARLY, BLOCKED].includes(error.text) ? `refused: ${error.text}` : diagnostic(error.text);
+    refusal = [BEHIND, EARLY, BLOCKED, WENT_BACK].includes(error.text) ? `refused: ${error.text}` : diagnostic(error.text);
   }
   try {
     if (refusal !== undefined) yield* execute(db, "ROLLBACK TO SAVEPOINT verdict_inbox");

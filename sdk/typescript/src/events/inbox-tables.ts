@@ -10,7 +10,8 @@ export const ORDERS = ["any", "arrival", "version"] as const;
 
 /**
  * In which order the events of a key are applied. `any`: a refused event holds back no other. `arrival`: it holds back the
- * later ones. `version`: 1, 2, 3 …, and an early event is parked until those before it are applied.
+ * later ones. `version`: 1, 2, 3 …, and an early event is parked until those before it are applied. So is a new event
+ * with a known version, until an operator decides: its producer went back in time.
  */
 export type Order = (typeof ORDERS)[number];
 
@@ -25,9 +26,24 @@ export interface Parked {
   released: boolean;
 }
 
+/** A row of `verdict_inbox` for one version of a key. */
+export interface VersionRecord {
+  id: string;
+  writtenAtUs: number;
+}
+
+/** Both ends belong to it. */
+export interface IdRange {
+  first: string;
+  last: string;
+}
+
 const OF_KEY = "WHERE consumer = ? AND event_key = ?";
 const OF_ID = "WHERE consumer = ? AND id = ?";
+const BETWEEN = "WHERE consumer = ? AND id BETWEEN ? AND ?";
 const RELEASED_KEYS = 100;
+/** In `finished`, for the record of a key's latest version. No release cleans such a row. */
+const KEPT = 3;
 
 // Marks of an event whose handler runs: in `finished`, in the version of its key, or as the reason of its parked row. The call
 // overwrites the mark or is rolled back, so it becomes durable only if the handler commits by itself.
@@ -44,6 +60,16 @@ const MARK_GRANTS = {
 } as const;
 
 const integer = (column: unknown) => BigInt(String(column ?? 0));
+
+function readParked(row: Record<string, unknown>): Parked {
+  try {
+    const event = Event.read(JSON.parse(String(row.headers)), row.payload as Buffer);
+    const order = ORDERS[Number(row.apply_order)] ?? "any";
+    return { event, order, place: integer(row.place), reason: String(row.reason), released: Number(row.released) === 1 };
+  } catch (error) {
+    throw new Error(`the row ${row.id} of verdict_inbox_parked is damaged: repair or delete it`, { cause: error });
+  }
+}
 
 /** The rows of one consumer. */
 export class InboxTables {
@@ -84,7 +110,7 @@ export class InboxTables {
     return this.remember(event, RUNNING);
   }
 
-  /** `raiseVersion` removes the mark. */
+  /** `setVersion` removes the mark. */
   *markKey(key: string): Work<void> {
     const update = `UPDATE verdict_inbox_key SET version = version - ${VERSION_OFFSET} ${OF_KEY} AND version >= ${LOWEST_VERSION}`;
     yield* execute(this.db, update, this.consumer, key);
@@ -145,9 +171,29 @@ export class InboxTables {
     return this.#changeOne(update, version, this.consumer, key, version);
   }
 
-  *parkedReason({ id }: Event): Work<string | undefined> {
-    const row = yield* this.#first(`SELECT reason FROM verdict_inbox_parked ${OF_ID}${this.#forUpdate}`, id);
-    return row && String(row.reason);
+  *setVersion(key: string, version: bigint): Work<void> {
+    yield* execute(this.db, `UPDATE verdict_inbox_key SET version = ? ${OF_KEY}`, version, this.consumer, key);
+  }
+
+  *firstVersionRecords({ first, last }: IdRange, read: "snapshot" | "lock"): Work<VersionRecord[]> {
+    const query = `SELECT id, written_at FROM verdict_inbox ${BETWEEN} ORDER BY id LIMIT 16${read === "lock" ? this.#forUpdate : ""}`;
+    const { rows } = yield* execute(this.db, query, this.consumer, first, last);
+    return rows.map((row) => ({ id: String(row.id), writtenAtUs: Number(row.written_at) }));
+  }
+
+  /** Counts only records that `clean` may delete. */
+  *hasRecordUpTo({ first, last }: IdRange, writtenAtUs: number): Work<boolean> {
+    const query = `SELECT id FROM verdict_inbox ${BETWEEN} AND written_at <= ? AND finished = 1 LIMIT 1`;
+    return (yield* this.#first(query, first, last, writtenAtUs)) !== undefined;
+  }
+
+  *keepVersionRecord({ id, writtenAtUs }: VersionRecord): Work<void> {
+    yield* this.#insert("verdict_inbox", { id, written_at: writtenAtUs, finished: KEPT });
+  }
+
+  /** Lets `clean` delete them. */
+  *releaseVersionRecords({ first, last }: IdRange): Work<void> {
+    yield* execute(this.db, `UPDATE verdict_inbox SET finished = 1 ${BETWEEN}`, this.consumer, first, last);
   }
 
   *lastPlace(key: string): Work<bigint> {
@@ -163,19 +209,19 @@ export class InboxTables {
     });
   }
 
-  /** The first parked event of a key, or the one that follows `after`. */
-  *nextParked(key: string, after?: Parked): Work<Parked | undefined> {
-    const next = `SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked ${OF_KEY}
-      ${after ? "AND (place > ? OR place = ? AND id > ?)" : ""} ORDER BY place, id LIMIT 1${this.#forUpdate}`;
-    const row = yield* this.#first(next, key, ...(after ? [after.place, after.place, after.event.id] : []));
-    if (!row) return undefined;
-    try {
-      const event = Event.read(JSON.parse(String(row.headers)), row.payload as Buffer);
-      const order = ORDERS[Number(row.apply_order)] ?? "any";
-      return { event, order, place: integer(row.place), reason: String(row.reason), released: Number(row.released) === 1 };
-    } catch (error) {
-      throw new Error(`the row ${row.id} of verdict_inbox_parked is damaged: repair or delete it`, { cause: error });
-    }
+  /** The first place at which a key has a parked event, or the one that follows `after`. */
+  *nextPlace(key: string, after?: bigint): Work<bigint | undefined> {
+    const next = `SELECT place FROM verdict_inbox_parked ${OF_KEY} AND place > ? ORDER BY place LIMIT 1${this.#forUpdate}`;
+    const row = yield* this.#first(next, key, after ?? LOWEST_VERSION);
+    return row && integer(row.place);
+  }
+
+  /** In the order in which they were written. There are several if a producer has used a version again. */
+  *parkedAt(key: string, place: bigint): Work<Parked[]> {
+    const query = `SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked ${OF_KEY}
+      AND place = ? ORDER BY parked_at, id${this.#forUpdate}`;
+    const { rows } = yield* execute(this.db, query, this.consumer, key, place);
+    return rows.map(readParked).sort((one, other) => one.event.writtenAtUs - other.event.writtenAtUs);
   }
 
   *parkAgain({ id }: Event, reason: string): Work<void> {

@@ -6,7 +6,7 @@ import { type Work, waitForHandler } from "../core/work.js";
 import { type AnyDatabase, type AsyncDatabase, type Returned, type SqliteDatabase, isSqlite } from "../db/driver.js";
 import { checkTransaction } from "../db/open-transaction.js";
 import type { Event } from "./events.js";
-import { type Applied, applyEvent, applyParked } from "./inbox-order.js";
+import { type Applied, applyEvent, applyParked, recordState } from "./inbox-order.js";
 import { InboxTables, ORDERS, type Order } from "./inbox-tables.js";
 import { requireAwait } from "./inbox-watch.js";
 
@@ -26,7 +26,7 @@ export interface InboxWindow {
 
 /** An inbox does not see how a transaction ends: an event that is rolled back and comes again counts as applied twice. */
 export interface InboxCounts {
-  /** Events that a handler has accepted, or that were new to `once`, `newer` or `beginEffect`. */
+  /** Events that a handler has accepted, or that were new to `once`, `newer`, `newerEvent` or `beginEffect`. */
   applied: number;
   /** Events that were known already, or outdated by a later version. */
   repeated: number;
@@ -73,13 +73,24 @@ export class Inbox {
     });
   }
 
-  /** For events that hold the whole state. False if this version of the key, or a later one, was applied: then skip it. */
+  /** False if this version of the key, or a later one, was applied. Only `newerEvent` notices a producer that went back. */
   newer<Database extends AnyDatabase>(db: Database, key: string, version: number | bigint): Returned<Database, boolean> {
     return this.#check("newer", db, "refuse", function* (tables, counts) {
       const exact = exactInteger("the version", version);
       yield* checkTransaction(tables.db, DANGER).require();
       yield* tables.lockKey(key, exact - 1n);
       return yield* count(counts, tables.raiseVersion(key, exact));
+    });
+  }
+
+  /**
+   * For events that hold the whole state. False if a later state or this one was applied: then skip it. The higher version is
+   * the later state, and an event without one has version 0. If a producer went back, it is the event that was written later.
+   */
+  newerEvent<Database extends AnyDatabase>(db: Database, event: Event): Returned<Database, boolean> {
+    return this.#check("newerEvent", db, "refuse", function* (tables, counts) {
+      yield* checkTransaction(tables.db, DANGER).require();
+      return yield* count(counts, recordState(tables, event));
     });
   }
 

@@ -6,8 +6,8 @@ import { before, beforeEach, describe, test } from "node:test";
 import Database from "better-sqlite3";
 import mysql from "mysql2/promise";
 import pg from "pg";
-import { type AnyDatabase, type Event, Inbox, type NewEvent, type Order, Outbox, Refusal } from "verdict-client";
-import { eventOf } from "../messages.js";
+import { type AnyDatabase, Event, Inbox, type NewEvent, type Order, Outbox, Refusal } from "verdict-client";
+import { eventOf, messageOf } from "../messages.js";
 import { MYSQL } from "../servers.js";
 import { LIMIT, bankUrl, closing, createDatabase, servers, shopUrl } from "./shared.js";
 
@@ -182,6 +182,7 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
 
     // In PostgreSQL and MySQL, FOR UPDATE needs a privilege to write.
     const keys = "SELECT, INSERT, UPDATE ON verdict_inbox_key";
+    const records = "SELECT, INSERT, UPDATE ON verdict_inbox";
     const locks = name === "MariaDB" && MYSQL === "mariadb" ? "SELECT" : "SELECT, UPDATE";
     const roles: [order: Order, grants: string[], missing: RegExp | undefined][] = [
       ["any", ["INSERT ON verdict_inbox"], /SELECT on verdict_inbox, UPDATE on verdict_inbox, SELECT on verdict_inbox_parked$/],
@@ -189,8 +190,8 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
       ["any", ["SELECT, INSERT, UPDATE ON verdict_inbox"], /user SELECT on verdict_inbox_parked$/],
       ["arrival", ["INSERT ON verdict_inbox", keys, `${locks} ON verdict_inbox_parked`], /user SELECT on verdict_inbox, UPDATE on verdict_inbox$/],
       name === "MariaDB"
-        ? ["version", [keys, "SELECT, INSERT, DELETE ON verdict_inbox_parked"], /user UPDATE on verdict_inbox_parked$/]
-        : ["version", [keys, "SELECT, INSERT, UPDATE, DELETE ON verdict_inbox_parked"], undefined],
+        ? ["version", [keys, records, "SELECT, INSERT, DELETE ON verdict_inbox_parked"], /user UPDATE on verdict_inbox_parked$/]
+        : ["version", [keys, records, "SELECT, INSERT, UPDATE, DELETE ON verdict_inbox_parked"], undefined],
     ];
     for (const [index, [order, grants, missing]] of roles.entries()) {
       test(`a consumer needs the privileges for its marks: ${order}, ${grants.join("; ")}`, { skip }, async () => {
@@ -220,12 +221,69 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
 
     test("by version: a refusal among the parked holds the key until a redrive, a gap until a skip", async () => {
       refused.add("2");
-      await apply("version", numbered(ODD, 5, 3, 3, 2, 1));
+      await apply("version", numbered(ODD, 5, 3, 2, 1));
       assert.deepEqual([await operate("redrive", ODD), await effects()], [0, ["1"]]);
       refused.clear();
       assert.equal(await committed(main, () => inbox.applyReleased(main.db, handler(main))), 0);
       assert.deepEqual([await operate("redrive", ODD), await operate("skip", ODD)], [2, 1]);
       assert.deepEqual([await effects(), await values("SELECT id FROM verdict_inbox_parked")], [["1", "2", "3", "5"], []]);
+    });
+
+    /** One each second. */
+    const writtenFrom = (second: number, ...versions: number[]) =>
+      versions.map((version, index) => eventOf("k", version, `${version}`, (second + index) * 1000));
+    const times = (count: number, result: string) => Array<string>(count).fill(result);
+
+    // At 98 the new primary's clock is behind.
+    for (const restoredAt of [200, 98]) {
+      test(`new events of a producer that was restored at ${restoredAt} are parked until a redrive`, async () => {
+        const old = [...writtenFrom(1, 1, 2), ...writtenFrom(102, 3, 4)];
+        const all = [...old, ...writtenFrom(restoredAt, 3, 4, 5)];
+        assert.deepEqual(await apply("version", [...all, ...all]), [...times(4, "now"), ...times(3, "parked"), ...times(7, "before")]);
+        assert.match(servers.operate(url, "inbox", "parked"), /the producer went back/);
+        assert.equal(await operate("redrive"), 3);
+        assert.deepEqual([await apply("version", all), handled], [times(7, "before"), all]);
+      });
+    }
+
+    test("events without version records stay repeats, and hide no new event", async () => {
+      // The transaction of version 4 began before that of version 2.
+      const old = [...writtenFrom(3, 1, 2), ...writtenFrom(1, 3, 4)];
+      const added = writtenFrom(1000, 2, 3);
+      // This leaves no version record, as release 0.1.5 did.
+      await committed(main, () => inbox.newer(main.db, "k", 2));
+      assert.deepEqual(await apply("version", old), ["before", "before", "now", "now"]);
+      assert.equal(await inbox.clean(main.db), 1);
+      assert.deepEqual(await apply("version", [...old, ...added, ...old]), [...times(4, "before"), "parked", "parked", ...times(4, "before")]);
+      assert.equal(await operate("skip"), 1);
+      assert.deepEqual(await apply("version", [...old, ...added]), times(6, "before"));
+    });
+
+    test("of two early events with one version, none is lost", async () => {
+      const events = writtenFrom(1, 1, 2, 2, 3);
+      await apply("version", events.slice(1));
+      // As release 0.1.5 has parked them.
+      await main.sql("UPDATE verdict_inbox_parked SET reason = 'early'");
+      await apply("version", events.slice(0, 1));
+      assert.deepEqual(handled, events.slice(0, 2));
+      await operate("redrive");
+      assert.deepEqual(handled, events);
+    });
+
+    test("the state that was written last wins", async () => {
+      const [one, two, three, four] = writtenFrom(100, 1, 2, 3, 4) as [Event, Event, Event, Event];
+      const added = writtenFrom(110, 3, 4, 5);
+      const applied = [];
+      for (const event of [one, three, two, four, ...added.slice(0, 1), three, four, ...added]) {
+        if (await committed(main, () => inbox.newerEvent(main.db, event))) applied.push(event);
+      }
+      assert.deepEqual(applied, [one, three, four, ...added]);
+    });
+
+    test("all SDKs write the same version record", async () => {
+      const headers = { ...messageOf("trip 7", 1).headers, "verdict-id": "00000000-0000-0000-0000-000000000000" };
+      await apply("version", [Event.read(headers, "")]);
+      assert.deepEqual(await values("SELECT id FROM verdict_inbox"), ["043dcc104586063800000000000000112c93"]);
     });
 
     test("a refusal holds back its key in the order of arrival, and nothing in any order", async () => {
