@@ -82,7 +82,10 @@ def check(stack, server, broker, java):
         sdk.ask(do="publish", database=server.url, rollback=True, **event)
         sent.append(event | {"id": sdk.ask(do="publish", database=server.url, **event)["id"]})
     wait_until(lambda: {"published": len(read_messages(broker, server.kind))}, {"published": 2})
-    first, second = read_messages(broker, server.kind)
+    # A restored producer would use the version again.
+    sdks[0].ask(do="publish", database=server.url, **EVENT, version=2)
+    wait_until(lambda: {"published": len(read_messages(broker, server.kind))}, {"published": 3})
+    first, second, reused = read_messages(broker, server.kind)
 
     for number, (one, other) in enumerate([sdks, reversed(sdks)]):
         for sdk, order, message, applied, handled in [
@@ -91,6 +94,9 @@ def check(stack, server, broker, java):
             (one, "VERSION", second, "PARKED", []),
             (other, "VERSION", second, "BEFORE", []),
             (other, "VERSION", first, "NOW", sent),
+            (one, "VERSION", second, "BEFORE", []),
+            (one, "VERSION", reused, "PARKED", []),
+            (other, "VERSION", reused, "BEFORE", []),
             (one, "VERSION", second, "BEFORE", []),
         ]:
             reply = sdk.ask(do="consume", database=server.url, consumer=f"{order} {number}", order=order, **message)

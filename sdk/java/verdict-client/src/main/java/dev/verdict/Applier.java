@@ -4,8 +4,10 @@ import dev.verdict.Inbox.Applied;
 import dev.verdict.Inbox.Order;
 import dev.verdict.InboxTables.Parked;
 import java.sql.SQLException;
+import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.OptionalLong;
 import java.util.Set;
 import java.util.concurrent.atomic.LongAdder;
 
@@ -14,7 +16,8 @@ final class Applier<E extends Exception> {
     /** Why an event is parked that was not refused: an earlier one has not arrived, or is parked. */
     private static final String EARLY = "early";
     private static final String BEHIND = "behind";
-    private static final Set<String> OWN_REASONS = Set.of(EARLY, BEHIND, InboxTables.BLOCKED);
+    private static final String WENT_BACK = "the producer went back: another event had this version";
+    private static final Set<String> OWN_REASONS = Set.of(EARLY, BEHIND, WENT_BACK, InboxTables.BLOCKED);
     private static final String HANDLER_ENDED =
             "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see docs/outbox.md#blocked-messages";
     /** With the pools of verdict-jta, its value changes when the transaction writes to another resource. */
@@ -33,11 +36,13 @@ final class Applier<E extends Exception> {
     private static final Mark ONLY_ID = () -> { };
 
     private final InboxTables tables;
+    private final VersionRecords records;
     private final Inbox.Handler<E> handler;
     private final LongAdder accepted;
 
     Applier(InboxTables tables, Inbox.Handler<E> handler, LongAdder accepted) {
         this.tables = tables;
+        this.records = new VersionRecords(tables);
         this.handler = Objects.requireNonNull(handler, "the handler");
         this.accepted = accepted;
     }
@@ -63,7 +68,7 @@ final class Applier<E extends Exception> {
         if (order == Order.VERSION) {
             return park(event, Order.ANY, "the message has no version of 1 or more");
         }
-        if (order == Order.ARRIVAL && tables.nextParked(event.key(), null) != null) {
+        if (order == Order.ARRIVAL && tables.placeAfter(event.key(), Long.MIN_VALUE).isPresent()) {
             return park(event, order, BEHIND);
         }
         Optional<String> refusal = runHandler(event, ONLY_ID);
@@ -73,13 +78,23 @@ final class Applier<E extends Exception> {
     private Applied applyVersion(Event event, long version) throws SQLException, E {
         long last = tables.lockKey(event.key());
         requireUnblocked(event, last < InboxTables.LOWEST_VERSION);
-        if (version <= last) {
+        if (records.isRepeat(event, version, last)) {
             return Applied.BEFORE;
         }
-        Optional<String> parked = tables.whyParked(event);
-        if (parked.isPresent()) {
-            requireUnblocked(event, parked.get().equals(InboxTables.BLOCKED));
+        List<Parked> sameVersion = tables.parkedAt(event.key(), version).stream()
+                .filter(parked -> parked.order() == Order.VERSION).toList();
+        Optional<Parked> own = sameVersion.stream().filter(parked -> parked.event().id().equals(event.id())).findAny();
+        if (own.isPresent()) {
+            requireUnblocked(event, own.get().reason().equals(InboxTables.BLOCKED));
             return Applied.BEFORE;
+        }
+        if (version <= last) {
+            // Later versions would be applied over the gap. So the key goes back with its producer, and they are early.
+            tables.setVersion(event.key(), version - 1);
+            return park(event, Order.VERSION, WENT_BACK);
+        }
+        if (!sameVersion.isEmpty()) {
+            return park(event, Order.VERSION, WENT_BACK);
         }
         if (version > last + 1) {
             return park(event, Order.VERSION, EARLY);
@@ -89,6 +104,7 @@ final class Applier<E extends Exception> {
             return park(event, Order.VERSION, refusal.get());
         }
         tables.setVersion(event.key(), version);
+        records.add(event, version, last);
         applyParked(event.key(), version);
         return Applied.NOW;
     }
@@ -105,24 +121,43 @@ final class Applier<E extends Exception> {
     private int applyParked(String key, long version) throws SQLException, E {
         int applied = 0;
         long last = version;
-        for (Parked next = tables.nextParked(key, null); next != null; next = tables.nextParked(key, next)) {
-            if (next.order() == Order.VERSION && next.place() <= last) {
-                // Another event had the same version.
-                tables.unpark(next.event());
-            } else if (isDue(next, last) && retry(next)) {
-                tables.unpark(next.event());
-                applied++;
-                if (next.order() == Order.VERSION) {
-                    last = next.place();
-                    tables.setVersion(key, last);
+        OptionalLong next = tables.placeAfter(key, Long.MIN_VALUE);
+        while (next.isPresent()) {
+            long place = next.getAsLong();
+            for (Parked found : tables.parkedAt(key, place)) {
+                Parked parked = found;
+                if (parked.order() == Order.VERSION && place <= last) {
+                    last = place - 1;
+                    parked = goBackTo(parked);
                 }
-            } else if (next.order() != Order.ANY) {
-                // The others follow this one. Until then the key must not keep other keys from their turn.
-                tables.endRelease(key);
-                break;
+                if (isDue(parked, last) && retry(parked)) {
+                    tables.unpark(parked.event());
+                    applied++;
+                    if (parked.order() == Order.VERSION) {
+                        tables.setVersion(key, place);
+                        records.add(parked.event(), place, last);
+                        last = place;
+                    }
+                } else if (parked.order() != Order.ANY) {
+                    // The others follow this one. Until then the key must not keep other keys from their turn.
+                    tables.endRelease(key);
+                    return applied;
+                }
             }
+            next = tables.placeAfter(key, place);
         }
         return applied;
+    }
+
+    /** Another event has taken the version of a parked one. Makes it the next again, for an operator to decide. */
+    private Parked goBackTo(Parked parked) throws SQLException {
+        tables.setVersion(parked.event().key(), parked.place() - 1);
+        if (!parked.reason().equals(EARLY) || parked.isReleased()) {
+            return parked;
+        }
+        tables.parkAgain(parked.event(), WENT_BACK);
+        logParked(parked.event(), WENT_BACK);
+        return new Parked(parked.event(), parked.place(), parked.order(), WENT_BACK, false);
     }
 
     private static boolean isDue(Parked parked, long last) {
@@ -140,7 +175,7 @@ final class Applier<E extends Exception> {
                 : runHandler(event, () -> tables.parkAgain(event, InboxTables.BLOCKED));
         if (refusal.isPresent()) {
             tables.parkAgain(event, refusal.get());
-            logRefusal(event, refusal.get());
+            logParked(event, refusal.get());
         }
         return refusal.isEmpty();
     }
@@ -216,14 +251,17 @@ final class Applier<E extends Exception> {
 
     private Applied park(Event event, Order order, String reason) throws SQLException {
         tables.park(event, order, reason);
-        if (!OWN_REASONS.contains(reason)) {
-            logRefusal(event, reason);
+        if (!reason.equals(EARLY) && !reason.equals(BEHIND)) {
+            logParked(event, reason);
         }
         return Applied.PARKED;
     }
 
-    private void logRefusal(Event event, String reason) {
-        String text = "parked " + event + ", which " + tables.consumer + " refused: " + reason;
+    private void logParked(Event event, String reason) {
+        warn(tables.consumer + " parked " + event + ": " + reason);
+    }
+
+    static void warn(String text) {
         Calls.LOG.log(System.Logger.Level.WARNING, text.replaceAll("\\p{Cntrl}", " "));
     }
 }

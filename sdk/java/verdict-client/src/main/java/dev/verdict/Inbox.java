@@ -23,7 +23,10 @@ public final class Inbox {
         ANY,
         /** A refused event holds back the later ones of its key. */
         ARRIVAL,
-        /** 1, 2, 3 and so on. An event that arrives early is parked until those before it are applied. */
+        /**
+         * 1, 2, 3 and so on. An event that arrives early is parked until those before it are applied. So is a new event
+         * with a known version, until an operator decides: its producer went back in time.
+         */
         VERSION
     }
 
@@ -33,7 +36,7 @@ public final class Inbox {
         NOW,
         /** It was applied or parked before. */
         BEFORE,
-        /** It was refused, or waits for an earlier event of its key. */
+        /** It was refused, waits for an earlier event of its key, or has the version of another event. */
         PARKED
     }
 
@@ -72,9 +75,33 @@ public final class Inbox {
         return count(inTransaction(db).remember(event, InboxTables.Progress.FINISHED));
     }
 
-    /** For events that hold the whole state. False if this version or a later one was applied: then skip it. */
+    /** False if this version or a later one was applied. Only {@link #newerEvent} notices a producer that went back. */
     public boolean newer(Connection db, String key, long version) throws SQLException {
         return count(inTransaction(db).raiseVersion(key, version));
+    }
+
+    /**
+     * For events that hold the whole state. False if a later state or this one was applied: then skip it. The higher
+     * version is the later state, and an event without one has version 0. If a producer went back and uses versions
+     * again, it is the event that was written later.
+     */
+    public boolean newerEvent(Connection db, Event event) throws SQLException {
+        InboxTables tables = inTransaction(db);
+        VersionRecords records = new VersionRecords(tables);
+        long version = event.version().orElse(0);
+        long last = tables.lockKey(tables.db.checkName("the key", event.key()), version - 1);
+        if (records.isRepeat(event, version, last)) {
+            return count(false);
+        }
+        if (version <= last) {
+            Applier.warn(consumer + " received " + event + " with a known version: its producer went back");
+            if (!records.isWrittenAfter(event, last)) {
+                return count(false);
+            }
+        }
+        tables.setVersion(event.key(), version);
+        records.add(event, version, last);
+        return count(true);
     }
 
     /** Calls the handler once and in this order, also for parked events whose turn has come. */

@@ -6,8 +6,10 @@ import dev.verdict.internal.events.EventHeaders;
 import java.sql.Connection;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.util.Comparator;
 import java.util.List;
 import java.util.Optional;
+import java.util.OptionalLong;
 
 /**
  * The rows of one consumer, which all SDKs and {@code verdict inbox} share.
@@ -88,9 +90,14 @@ final class InboxTables {
 
     /** One consumer at a time works on a key. Returns the last applied version. */
     long lockKey(String key) throws SQLException {
+        return lockKey(key, 0);
+    }
+
+    /** A new key gets the version {@code initial}. */
+    long lockKey(String key, long initial) throws SQLException {
         db.execute(INSERT_KEY + (db.isPostgres
                 ? " ON CONFLICT (consumer, event_key) DO UPDATE SET version = verdict_inbox_key.version"
-                : " ON DUPLICATE KEY UPDATE version = version"), consumer, key, 0);
+                : " ON DUPLICATE KEY UPDATE version = version"), consumer, key, initial);
         return db.number("SELECT version FROM verdict_inbox_key" + OF_KEY + " FOR UPDATE", consumer, key);
     }
 
@@ -146,11 +153,6 @@ final class InboxTables {
         db.execute("DELETE FROM verdict_inbox_parked" + OF_ID, consumer, id(event));
     }
 
-    Optional<String> whyParked(Event event) throws SQLException {
-        return db.find("SELECT reason FROM verdict_inbox_parked" + OF_ID + " FOR UPDATE", row -> row.getString(1),
-                consumer, id(event));
-    }
-
     List<String> releasedKeys() throws SQLException {
         return db.query("SELECT DISTINCT event_key FROM verdict_inbox_parked WHERE consumer = ? AND released = 1"
                 + " ORDER BY event_key LIMIT 100", row -> row.getString(1), consumer);
@@ -160,13 +162,19 @@ final class InboxTables {
         db.execute("UPDATE verdict_inbox_parked SET released = 0" + OF_KEY + " AND released = 1", consumer, key);
     }
 
-    /** Null stands for the place before the first, and after the last. */
-    Parked nextParked(String key, Parked after) throws SQLException {
-        long place = after == null ? Long.MIN_VALUE : after.place();
-        return db.find("SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked"
-                + OF_KEY + " AND (place > ? OR place = ? AND id > ?) ORDER BY place, id LIMIT 1 FOR UPDATE",
-                InboxTables::readParked, consumer, key, place, place, after == null ? "" : id(after.event()))
-                .orElse(null);
+    /** The first place behind this one at which a key has a parked event. */
+    OptionalLong placeAfter(String key, long place) throws SQLException {
+        return db.query("SELECT place FROM verdict_inbox_parked" + OF_KEY
+                + " AND place > ? ORDER BY place LIMIT 1 FOR UPDATE", row -> row.getLong(1), consumer, key, place)
+                .stream().mapToLong(Long::longValue).findFirst();
+    }
+
+    /** In the order in which they were written. There are several if a producer has used a version again. */
+    List<Parked> parkedAt(String key, long place) throws SQLException {
+        return db.query("SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked"
+                + OF_KEY + " AND place = ? ORDER BY parked_at, id FOR UPDATE",
+                InboxTables::readParked, consumer, key, place)
+                .stream().sorted(Comparator.comparingLong(parked -> parked.event().writtenAtMicros)).toList();
     }
 
     private static Parked readParked(ResultSet row) throws SQLException {

@@ -29,6 +29,7 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -91,10 +92,26 @@ class EventsTest {
 
     /** The number is its version, its payload and its time in seconds. */
     private static Event event(String key, int number) {
-        byte[] text = Integer.toString(number).getBytes(StandardCharsets.UTF_8);
-        return Event.read(Map.of("verdict-id", UUID.randomUUID(), "verdict-topic", "t", "verdict-key", key,
-                "verdict-time", number * 1_000_000, "verdict-source", UUID.randomUUID(), "verdict-position", 1,
+        return event(UUID.randomUUID(), key, number, number);
+    }
+
+    private static Event event(UUID id, String key, int version, long second) {
+        byte[] text = Integer.toString(version).getBytes(StandardCharsets.UTF_8);
+        return Event.read(Map.of("verdict-id", id, "verdict-topic", "t", "verdict-key", key,
+                "verdict-time", second * 1_000_000, "verdict-source", UUID.randomUUID(), "verdict-position", 1,
                 "verdict-version", text), text);
+    }
+
+    /** One each second. */
+    private static List<Event> writtenFrom(int second, String key, int... versions) {
+        return IntStream.range(0, versions.length)
+                .mapToObj(index -> event(UUID.randomUUID(), key, versions[index], second + index)).toList();
+    }
+
+    private void assertApplied(Connection db, Applied expected, List<Event> events) throws SQLException {
+        for (Event event : events) {
+            assertEquals(expected, inbox.apply(db, event, Order.VERSION, this::handle), event::toString);
+        }
     }
 
     private void handle(Connection db, Event event) throws SQLException, Refusal {
@@ -189,6 +206,89 @@ class EventsTest {
             assertEquals(Applied.PARKED, inbox.apply(db, event("VERSION", 5), Order.VERSION, this::handle));
             assertEquals(1, release(server, db, "skip", "VERSION"));
             assertEquals("21" + "12" + "125", seen(db));
+        }
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
+    void newEventsOfARestoredProducerAreParkedUntilARedrive(DatabaseServer server) throws Exception {
+        try (Connection db = connect(server)) {
+            // At 98 the new primary's clock is behind.
+            for (int restoredAt : List.of(200, 98)) {
+                String key = "k" + restoredAt;
+                List<Event> lost = writtenFrom(102, key, 3, 4);
+                List<Event> added = writtenFrom(restoredAt, key, 3, 4, 5);
+                assertApplied(db, Applied.NOW, writtenFrom(1, key, 1, 2));
+                assertApplied(db, Applied.NOW, lost);
+                assertApplied(db, Applied.PARKED, added);
+                assertApplied(db, Applied.BEFORE, lost);
+                assertApplied(db, Applied.BEFORE, added);
+                assertEquals(3, release(server, db, "redrive", key));
+                assertApplied(db, Applied.BEFORE, lost);
+                assertApplied(db, Applied.BEFORE, added);
+            }
+            assertEquals("1234345".repeat(2), seen(db));
+        }
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
+    void eventsWithoutVersionRecordsStayRepeatsAndHideNoNewEvent(DatabaseServer server) throws Exception {
+        // The transaction of version 4 began before that of version 2.
+        List<Event> old = Stream.of(writtenFrom(3, "k", 1, 2), writtenFrom(1, "k", 3, 4))
+                .flatMap(List::stream).toList();
+        List<Event> added = writtenFrom(1000, "k", 2, 3);
+        try (Connection db = connect(server)) {
+            // This leaves no version record, as release 0.1.5 did.
+            inbox.newer(db, "k", 2);
+            assertApplied(db, Applied.NOW, old.subList(2, 4));
+            assertEquals(1, inbox.clean(db, Duration.ofMillis(1)));
+            assertApplied(db, Applied.BEFORE, old);
+            assertApplied(db, Applied.PARKED, added);
+            assertApplied(db, Applied.BEFORE, old);
+            assertEquals(1, release(server, db, "skip", "k"));
+            assertApplied(db, Applied.BEFORE, added);
+        }
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
+    void ofTwoEarlyEventsWithOneVersionNoneIsLost(DatabaseServer server) throws Exception {
+        try (Connection db = connect(server)) {
+            assertApplied(db, Applied.PARKED, writtenFrom(2, "k", 2, 2, 3));
+            // As release 0.1.5 has parked them.
+            new Statements(db).execute("UPDATE verdict_inbox_parked SET reason = 'early' WHERE consumer = ?", consumer);
+            assertApplied(db, Applied.NOW, writtenFrom(1, "k", 1));
+            assertEquals("12", seen(db));
+            assertEquals(2, release(server, db, "redrive", "k"));
+            assertEquals("1223", seen(db));
+        }
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
+    void theStateThatWasWrittenLastWins(DatabaseServer server) throws Exception {
+        List<Event> old = writtenFrom(100, "k", 1, 2, 3, 4);
+        List<Event> added = writtenFrom(110, "k", 3, 4);
+        List<Event> applied = new ArrayList<>();
+        try (Connection db = connect(server)) {
+            for (Event event : List.of(old.get(0), old.get(2), old.get(1), old.get(3), added.get(0), old.get(2),
+                    old.get(3), added.get(0), added.get(1))) {
+                if (inbox.newerEvent(db, event)) {
+                    applied.add(event);
+                }
+            }
+        }
+        assertEquals(List.of(old.get(0), old.get(2), old.get(3), added.get(0), added.get(1)), applied);
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
+    void allSdksWriteTheSameVersionRecord(DatabaseServer server) throws Exception {
+        try (Connection db = connect(server)) {
+            assertApplied(db, Applied.NOW, List.of(event(new UUID(0, 0), "trip 7", 1, 1)));
+            assertEquals(List.of("043dcc104586063800000000000000112c93"), new Statements(db)
+                    .query("SELECT id FROM verdict_inbox WHERE consumer = ?", row -> row.getString(1), consumer));
         }
     }
 
