@@ -98,6 +98,7 @@ impl Oracle {
             Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordLoss(_)
             | Command::RecordServer(_) => {}
             // No database of these runs has a former server.
             Command::CheckOrigins { .. } => {}

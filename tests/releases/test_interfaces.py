@@ -85,6 +85,7 @@ class Interfaces(unittest.TestCase):
     def test_a_removed_flag_is_refused_with_its_replacement(self):
         for line, replacement in [
             ("participant --kind=wallet", "`verdict participant run`"),
+            ("resource losses --point folder", "`verdict resource losses` without this flag"),
             ("tx watch --xid 1", "`verdict tx watch XID`"),
         ]:
             result = self.machine.attempt(BINARY, *line.split())

@@ -60,6 +60,16 @@ impl Verdict {
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
+    /// Records that a lost transaction is repaired.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn record_repair(&self, request: v1::RecordRepairRequest) -> Result<(), CallError> {
+        let send = |channel, request| async move { DoctorClient::new(channel).record_repair(request).await };
+        self.caller.call(self.deadline, request, send, |_| Ok(())).await
+    }
+
     /// The requests that undo the web steps of an open saga.
     ///
     /// # Errors

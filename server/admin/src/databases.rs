@@ -19,13 +19,26 @@ const PREPARED_LONG_MS: u64 = 10_000;
 const WAITS_LONG_MS: u64 = 10_000;
 
 pub(super) fn findings(resource: &ResourceView, losses: &LossesView) -> impl Iterator<Item = Finding> + use<> {
+    let has_identity = losses.unconfirmed.contains(&resource.resource);
     let losses = losses.databases.iter().find(|it| it.resource == resource.resource);
-    [losses.map(find_losses), find_problem(resource, losses.is_some()), find_old_branch(resource)].into_iter().flatten()
+    [
+        losses.map(|losses| find_losses(losses, has_identity)),
+        find_problem(resource, losses.is_some()),
+        find_old_branch(resource),
+    ]
+    .into_iter()
+    .flatten()
 }
 
-fn find_losses(losses: &DatabaseView) -> Finding {
-    let task = if losses.lost == 0 { "look whether their data is there" } else { "repair their data" };
-    let advice = format!("`verdict resource losses {}` lists the transactions: {task}", losses.resource);
+/// The finding about the identity of a database has the command that confirms it.
+fn find_losses(losses: &DatabaseView, has_identity: bool) -> Finding {
+    let name = &losses.resource;
+    let mut advice = format!(
+        "`verdict resource losses {name}` lists the transactions, and `verdict resource repair {name} -- PROGRAM` repairs them"
+    );
+    if !has_identity {
+        advice += &format!(". After a repair by hand, run `verdict resource confirm {name}`");
+    }
     Finding { is_urgent: true, what: losses.to_string(), advice, page: "/losses".to_owned() }
 }
 
@@ -41,7 +54,7 @@ fn find_problem(resource: &ResourceView, has_losses: bool) -> Option<Finding> {
              configuration of each node, and restart the nodes one by one"
         ),
         ErrorKind::UnconfirmedIdentity if has_losses => {
-            format!("work goes on. After the repair, run `verdict resource confirm {name} {identity}`")
+            format!("work goes on. After a repair by hand, run `verdict resource confirm {name} {identity}`")
         }
         ErrorKind::UnconfirmedIdentity if resource.prepared.iter().any(PreparedView::awaits_confirmation) => {
             format!(

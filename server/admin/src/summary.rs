@@ -152,8 +152,8 @@ impl Summary {
             let advice = if self.losses.databases.is_empty() {
                 "compare the data of those that `verdict tx list --heuristic` shows, then run `verdict tx forget`"
             } else {
-                "those that `verdict tx list --heuristic` shows may be among the lost commits: repair each once, then run \
-                 `verdict tx forget`"
+                "those that `verdict tx list --heuristic` shows may be among the lost commits, which \
+                 `verdict resource repair` forgets. Compare the data of the others, then run `verdict tx forget`"
             };
             add(true, "/transactions?heuristic=true", what, advice);
         }

@@ -146,6 +146,9 @@ fn name_replacement(mut error: clap::Error) -> clap::Error {
             "write `verdict participant run` before the flags"
         }
         Some("tx") if flag == "--xid" => "write the xid without the flag, as in `verdict tx watch XID`",
+        Some("resource") if ["--point", "--dumped-at", "--restored-at"].contains(&flag.as_str()) => {
+            "the cluster notices a restore by itself: run `verdict resource losses` without this flag"
+        }
         _ => return error,
     };
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));

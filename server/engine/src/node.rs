@@ -173,6 +173,12 @@ impl Node {
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
         tasks.spawn(propose::run(Arc::clone(&group), replica.clone()));
         let sweep_results = agents.clone().start_sweeps(&group, &replica, history.as_ref(), &mut random, &tasks);
+        if let Some(history) = &history {
+            let parts = (Arc::clone(&group), replica.clone(), Arc::clone(history));
+            tasks.keep_running("checking the tables of services", parts, |(group, replica, history)| {
+                crate::participants::services::run(group, replica, history)
+            });
+        }
         let reach = Reach {
             group: Arc::clone(&group),
             peers: Arc::clone(&peers),

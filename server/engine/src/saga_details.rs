@@ -23,6 +23,9 @@ pub(crate) struct KeptSaga {
     pub(crate) tenant: String,
     #[prost(message, repeated, tag = "2")]
     pub(crate) steps: Vec<StepDetails>,
+    /// The steps that have changed nothing.
+    #[prost(uint32, repeated, tag = "4")]
+    pub(crate) read_only: Vec<BranchNumber>,
 }
 
 impl KeptSaga {
@@ -55,7 +58,8 @@ pub(crate) fn for_history(record: &SagaRecord) -> Vec<u8> {
         left -= value.len();
     }
     let tenant = record.transaction.tenant.as_ref().map(ToString::to_string).unwrap_or_default();
-    KeptSaga { tenant, steps }.encode_to_vec()
+    let read_only = record.transaction.branches.iter().filter(|(_, step)| step.vote == Some(Vote::ReadOnly));
+    KeptSaga { tenant, steps, read_only: read_only.map(|(number, _)| *number).collect() }.encode_to_vec()
 }
 
 fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetails {

@@ -8,9 +8,9 @@ use thiserror::Error;
 
 use crate::{
     BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Fact, Fingerprint, Instance, Key, KnownIdentity,
-    Limit, LogTime, OperatorNote, Origin, PlannedStep, Reason, Remark, Resolution, ResourceName, RestoreStage,
-    SagaPlan, Secret, ServerRecord, SessionName, SessionRef, Settings, Settlement, StepOutput, TenantName, Thaw,
-    Timeouts, Vote, Xid, formats::codec,
+    Limit, LogTime, LossRecord, OperatorNote, Origin, PlannedStep, Reason, Remark, Resolution, ResourceName,
+    RestoreStage, SagaPlan, Secret, ServerRecord, SessionName, SessionRef, Settings, Settlement, StepOutput,
+    TenantName, Thaw, Timeouts, Vote, Xid, formats::codec,
 };
 
 /// A change of the ledger. It takes effect when it is applied, and not before. `formats/codec.rs` gives each its place in
@@ -80,6 +80,8 @@ pub enum Command {
     RecordIdentity { resource: ResourceName, identity: KnownIdentity },
     /// Records the server of a database, and what a change of it has lost. It needs cluster version 8 and an entry of its own.
     RecordServer(Box<ServerRecord>),
+    /// Records what a resource has lost, a repair, or what shows a later loss. It needs cluster version 9 and an entry of its own.
+    RecordLoss(Box<LossRecord>),
     /// Raises the cluster version to the format of its entry. A program that does not support the version cannot decode the
     /// entry, and stops there. A cluster of version 1 takes its resources and timeouts from `configured`.
     SetVersion { note: OperatorNote, configured: Option<(BTreeMap<ResourceName, String>, Timeouts)> },
@@ -117,6 +119,7 @@ impl Command {
             Self::AbortAbandoned { .. } => Properties { first_version: ClusterVersion::V6, ..usual },
             Self::RecordIdentity { .. } => Properties { first_version: ClusterVersion::V7, ..usual },
             Self::RecordServer(_) => Properties { first_version: ClusterVersion::V8, ..usual },
+            Self::RecordLoss(_) => Properties { first_version: ClusterVersion::V9, ..usual },
             Self::SetVersion { .. } => Properties { first_version: ClusterVersion::V5, has_answer: false, ..usual },
             Self::Remark { remark: Remark::Note { .. }, .. } => {
                 Properties { first_version: ClusterVersion::V6, has_answer: false, ..usual }
@@ -212,6 +215,7 @@ impl Command {
                     resource.as_str().len() + found.len() + used_confirmation.as_ref().map_or(0, String::len)
                 }
                 Self::RecordServer(record) => codec::encode(ClusterVersion::V8, record).len(),
+                Self::RecordLoss(record) => codec::encode(ClusterVersion::V9, record).len(),
                 Self::Remark { remark, .. } => remark.size(),
             }
     }

@@ -63,14 +63,15 @@ pub use ledger::{
     apply,
     claims::{Claim, WorkDigest, holds_its_key},
     failovers::{
-        KnownServer, Losses, LostCommit, ServerChange, ServerRecord, Sighting, Tenure, UnclearPeriod, known_server,
-        losses, take_ended_commits,
+        KnownServer, ServerChange, ServerRecord, Sighting, Tenure, known_server, marker_before, take_ended_commits,
     },
     fingerprint::Fingerprint,
     identities::{KnownIdentity, known_identity},
     keys::longest_key_life_ms,
+    losses::{ListedCommit, ListedPeriod, LossRecord, Losses, LostCommit, UnclearPeriod, loss_revision, losses},
     origins::{FORMER_SERVER, Origin},
     refusal_of_new,
+    services::{KnownService, LostWork, RecordedWork, ServiceRecord, WorkKind, known_service},
     tenants::{Owner, owner},
     usage::{bytes_beside, refusal_of_postdated},
 };

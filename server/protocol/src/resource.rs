@@ -112,6 +112,15 @@ impl<'a> ResourceKind<'a> {
         }
     }
 
+    /// Whether it is a service that may keep its records in a branch table.
+    #[must_use]
+    pub fn may_have_table(self) -> bool {
+        match self {
+            Self::Endpoint | Self::Stream => true,
+            Self::Xa { .. } | Self::Database { .. } | Self::Web | Self::Signal | Self::Timer => false,
+        }
+    }
+
     /// Whether the nodes connect to its address.
     #[must_use]
     pub fn has_endpoint(self) -> bool {

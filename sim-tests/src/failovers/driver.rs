@@ -14,7 +14,7 @@ use verdict_participant::{
         },
     },
 };
-use verdict_protocol::{ClusterId, Outcome};
+use verdict_protocol::{ClusterId, LogTime, Outcome};
 
 use super::server::{Server, State, read_evidence};
 
@@ -112,6 +112,10 @@ impl Failovers for Driver {
         false
     }
 
+    fn has_gone_back(&self, last: &ServerMark, found: &ServerMark, written_since: LogTime) -> bool {
+        Position::has_gone_back(last, found, written_since)
+    }
+
     async fn continuity(&self, succession: &Succession) -> Result<Continuity, NotAnswered> {
         Ok(Fork::new(succession).expect("they are its marks").continuity())
     }
@@ -125,7 +129,7 @@ impl Failovers for Driver {
         let examine = |state: &mut State| {
             let judge = |branch: &CommittedBranch| {
                 let origin = read_evidence(&branch.evidence).expect("each vote has evidence");
-                fork.judge(origin, branch.timing, state.trace(branch.name.branch, origin.number))
+                fork.examine(branch, Some(origin), state.trace(branch.name.branch, origin.number))
             };
             state.position().to_mark().is_same_server(&succession.present).then(|| branches.iter().map(judge).collect())
         };

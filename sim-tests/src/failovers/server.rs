@@ -131,6 +131,7 @@ impl State {
             next_number: self.statuses.len() as u64,
             flushed: self.log.len() as u64,
             recovery: self.recovery,
+            contents: None,
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod address;
 mod failovers;
+mod marker;
 mod sessions;
 mod surroundings;
 
@@ -233,6 +234,7 @@ impl XaDatabase for Database {
             findings.extend(self.ask(what, async |client| find_missing_standby(&mut client.as_client()).await).await?);
             // These are only advice, and some services refuse their statements.
             findings.extend(self.check_surroundings().await.unwrap_or_default());
+            findings.extend(self.check_marker().await.unwrap_or_default());
         }
         Ok(findings)
     }

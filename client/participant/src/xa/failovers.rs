@@ -5,20 +5,26 @@ pub mod fork;
 use std::time::Duration;
 
 use bytes::Bytes;
-use verdict_types::ClusterId;
+use verdict_types::{ClusterId, LogTime};
 pub use verdict_types::{ServerMark, Survival};
 
 use super::BranchName;
 use crate::NotAnswered;
 
-/// Another server has taken over a database.
+/// Another server has taken over a database, or other data has replaced it.
 #[derive(Clone, Debug)]
 pub struct Succession {
     pub cluster: ClusterId,
     /// The first and the last mark of the former server.
     pub former: [ServerMark; 2],
+    /// When the former server was first seen.
+    pub former_since: LogTime,
+    /// When it was last seen.
+    pub former_until: LogTime,
     /// The first mark of the present server.
     pub present: ServerMark,
+    /// Whether it is known to lack a commit, so that it is no restart of the former one.
+    pub has_lost: bool,
 }
 
 /// How much of the former server's work the present one is known to have, before single commits are examined.
@@ -28,6 +34,16 @@ pub struct Continuity {
     pub intact_before: Option<Duration>,
     /// Whether nothing but a restart seems to have happened.
     pub is_restart: bool,
+    /// Present if the data shows that it is older than the former server's.
+    pub copy: Option<OlderCopy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OlderCopy {
+    /// It was made at this time, or later.
+    pub made_at: LogTime,
+    /// Whether the data alone shows which commits it has, whichever servers came before it.
+    pub stands_alone: bool,
 }
 
 /// When a transaction was decided.
@@ -47,6 +63,47 @@ pub struct CommittedBranch {
     /// Its payload, which may be empty or malformed.
     pub evidence: Bytes,
     pub timing: Timing,
+    pub decided_at: LogTime,
+    /// None while its transaction is open.
+    pub ended_at: Option<LogTime>,
+    /// A time that the database's marker had reached before the decision.
+    pub marker_before: Option<LogTime>,
+}
+
+/// Whether a missing marker may be created. That would get in the way of a dump that is being loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setup {
+    /// The database has changed lately, and no application has used it since.
+    Forbidden,
+    /// Nothing has been seen of a restore.
+    Quiet,
+    /// An application has just committed there.
+    InUse,
+}
+
+/// For a database in which branches leave no record. The leader writes its time there, and so can tell the age of a copy.
+#[tonic::async_trait]
+pub trait Markers: Send + Sync {
+    /// Returns a new mark that also describes the data. `last` is the previous one.
+    ///
+    /// # Errors
+    /// [`NotAnswered`] if the server does not answer.
+    async fn read(&self, cluster: ClusterId, last: &ServerMark) -> Result<ServerMark, NotAnswered>;
+
+    /// The time of the marker that was found with this mark.
+    fn time_in(&self, mark: &ServerMark) -> Option<LogTime>;
+
+    /// Replaces the marker that was found with this mark. Returns the mark afterwards, or None if nothing was written.
+    ///
+    /// # Errors
+    /// [`NotAnswered`] if a statement fails.
+    async fn advance(
+        &self,
+        cluster: ClusterId,
+        mark: &ServerMark,
+        at: LogTime,
+        setup: Setup,
+    ) -> Result<Option<ServerMark>, NotAnswered>;
 }
 
 #[tonic::async_trait]
@@ -59,6 +116,14 @@ pub trait Failovers: Send + Sync {
 
     /// Whether a branch leaves a record under its own name. One that was lost can then be recognized if it comes back.
     fn records_names(&self) -> bool;
+
+    fn markers(&self) -> Option<&dyn Markers> {
+        None
+    }
+
+    /// Whether one server has had its data replaced between two marks. All that the cluster has written there since it found
+    /// the server has the time `written_since` or a later one.
+    fn has_gone_back(&self, last: &ServerMark, found: &ServerMark, written_since: LogTime) -> bool;
 
     /// # Errors
     /// [`NotAnswered`] if the present server does not answer.

@@ -1,4 +1,4 @@
-//! The commits that databases have lost in a failover or restore.
+//! The transactions of which a database or a service has lost a part in a failover or restore.
 
 use std::fmt;
 
@@ -6,6 +6,7 @@ use serde::Serialize;
 use verdict_client::{CallError, Verdict, Xid};
 use verdict_proto::v1::{
     DatabaseLosses, ListLossesRequest, ListLossesResponse, LostBranch, LostTransaction, lost_branch::State,
+    lost_transaction::Stage,
 };
 use verdict_support::format::{format_count, format_time};
 
@@ -14,6 +15,19 @@ pub struct LossesView {
     pub databases: Vec<DatabaseView>,
     /// The oldest first.
     pub transactions: Vec<TransactionView>,
+    /// The resources that may have lost more: they do not reply, or are being reviewed.
+    pub unchecked: Vec<String>,
+    /// The databases whose present server is not confirmed.
+    pub unconfirmed: Vec<String>,
+}
+
+impl LossesView {
+    /// Whether one of the transactions has a branch at this resource.
+    #[must_use]
+    pub fn involves(&self, resource: &str) -> bool {
+        let mut branches = self.transactions.iter().flat_map(|it| [&it.lost, &it.unclear, &it.kept]).flatten();
+        branches.any(|branch| branch.resource == resource)
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -31,23 +45,48 @@ pub struct PeriodView {
     pub why: String,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct TransactionView {
     pub xid: String,
     pub key: Option<String>,
     pub decided_ms: u64,
-    /// Whether an admin has confirmed the identity of its databases since it was found.
+    pub stage: StageView,
+    /// Whether it is repaired, or an admin has confirmed its resources since it was found.
     pub confirmed: bool,
+    #[serde(skip)]
+    pub revision: u64,
     pub lost: Vec<BranchView>,
     pub unclear: Vec<BranchView>,
     pub kept: Vec<BranchView>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StageView {
+    Committed,
+    /// A saga whose undos are lost.
+    Aborted,
+    Waiting,
+    AtPivot,
+}
+
+impl StageView {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Committed => "committed",
+            Self::Aborted => "aborted",
+            Self::Waiting => "waiting",
+            Self::AtPivot => "at its pivot",
+        }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct BranchView {
     pub resource: String,
-    /// None in a list from the history, which stores no branch numbers.
-    pub branch: Option<u32>,
+    /// 0 if the history has no number.
+    pub branch: u32,
 }
 
 /// Such as `bank has lost 9 commits, and may have lost 2 more`.
@@ -72,22 +111,55 @@ impl fmt::Display for PeriodView {
     }
 }
 
-/// Says which databases have lost a part of this transaction. None if none has, or if the caller may not ask.
+/// All pages of the list. An empty `resource` means all.
+///
+/// # Errors
+/// If the cluster does not answer, or has no such database or service.
+pub async fn list_losses(cluster: &Verdict, resource: &str, with_confirmed: bool) -> Result<LossesView, CallError> {
+    let mut request =
+        ListLossesRequest { resource: resource.to_owned(), with_confirmed, limit: 1_000, ..Default::default() };
+    let mut found = cluster.list_losses(request.clone()).await?;
+    while let Some(last) = found.transactions.last().filter(|_| found.more) {
+        request.after_xid = last.xid.clone();
+        let page = cluster.list_losses(request.clone()).await?;
+        found.transactions.extend(page.transactions);
+        (found.databases, found.more) = (page.databases, page.more);
+    }
+    Ok(view(found))
+}
+
+/// A list with at most this one transaction, repaired or not.
+///
+/// # Errors
+/// If the cluster does not answer.
+pub async fn find_loss(cluster: &Verdict, xid: Xid) -> Result<LossesView, CallError> {
+    let after_xid = (u128::from_be_bytes(*xid.as_bytes()) - 1).to_be_bytes().to_vec().into();
+    let request = ListLossesRequest { after_xid, limit: 1, with_confirmed: true, ..Default::default() };
+    let mut losses = view(cluster.list_losses(request).await?);
+    losses.transactions.retain(|next| next.xid == xid.to_string());
+    Ok(losses)
+}
+
+/// Says which resources have lost a part of this transaction. None if none has, or if the caller may not ask.
 ///
 /// # Errors
 /// If the cluster does not answer.
 pub async fn describe_loss(cluster: &Verdict, xid: Xid) -> Result<Option<String>, CallError> {
-    let after_xid = (u128::from_be_bytes(*xid.as_bytes()) - 1).to_be_bytes().to_vec().into();
-    let request = ListLossesRequest { after_xid, limit: 1, with_confirmed: true, ..Default::default() };
-    let next = match cluster.list_losses(request).await {
+    let found = match find_loss(cluster, xid).await {
         Err(CallError::Refused { .. }) => None,
-        found => view(found?).transactions.pop(),
+        found => found?.transactions.pop(),
     };
-    Ok(next.filter(|next| next.xid == xid.to_string()).map(|TransactionView { lost, unclear, confirmed, .. }| {
+    Ok(found.map(|TransactionView { lost, unclear, confirmed, stage, .. }| {
+        let (what, sequel) = match stage {
+            StageView::Committed => ("commit", ""),
+            StageView::Aborted => ("undo", ""),
+            StageView::Waiting => ("step", "; it waits for `verdict resource repair` or `verdict tx cancel`"),
+            StageView::AtPivot => ("step", "; it waits for `verdict tx cancel`"),
+        };
         let parts = [(lost, "is lost"), (unclear, "may be lost")].into_iter().filter(|(it, _)| !it.is_empty());
-        let parts: Vec<_> = parts.map(|(it, how)| format!("its commit in {} {how}", resources(&it))).collect();
-        let confirmation = if confirmed { "; an admin has confirmed that" } else { "" };
-        format!("after a failover or restore, {}{confirmation}", parts.join(", and "))
+        let parts: Vec<_> = parts.map(|(it, how)| format!("its {what} in {} {how}", resources(&it))).collect();
+        let sequel = if confirmed { "; an admin has repaired or confirmed that" } else { sequel };
+        format!("after a failover or restore, {}{sequel}", parts.join(", and "))
     }))
 }
 
@@ -98,10 +170,13 @@ pub fn resources(branches: &[BranchView]) -> String {
 }
 
 #[must_use]
-pub fn view(ListLossesResponse { databases, transactions, .. }: ListLossesResponse) -> LossesView {
+pub fn view(response: ListLossesResponse) -> LossesView {
+    let ListLossesResponse { databases, transactions, unchecked, unconfirmed, .. } = response;
     LossesView {
         databases: databases.into_iter().map(database).collect(),
         transactions: transactions.into_iter().map(transaction).collect(),
+        unchecked,
+        unconfirmed,
     }
 }
 
@@ -114,14 +189,23 @@ fn database(DatabaseLosses { resource, lost, unclear, periods }: DatabaseLosses)
     DatabaseView { resource, lost, unclear, unclear_periods: periods.collect() }
 }
 
-fn transaction(LostTransaction { xid, key, decided_ms, branches, confirmed }: LostTransaction) -> TransactionView {
-    let view = |branch: &LostBranch| BranchView { resource: branch.resource.clone(), branch: Some(branch.number) };
+fn transaction(lost: LostTransaction) -> TransactionView {
+    let stage = match lost.stage() {
+        Stage::Committed => StageView::Committed,
+        Stage::Aborted => StageView::Aborted,
+        Stage::Waiting => StageView::Waiting,
+        Stage::AtPivot => StageView::AtPivot,
+    };
+    let LostTransaction { xid, key, decided_ms, branches, confirmed, revision, .. } = lost;
+    let view = |branch: &LostBranch| BranchView { resource: branch.resource.clone(), branch: branch.number };
     let with = |state: State| branches.iter().filter(|branch| branch.state() == state).map(view).collect();
     TransactionView {
         xid: Xid::from_slice(&xid).map(|xid| xid.to_string()).unwrap_or_default(),
         key: Some(key).filter(|key| !key.is_empty()),
         decided_ms,
+        stage,
         confirmed,
+        revision,
         lost: with(State::Lost),
         unclear: with(State::Unclear),
         kept: with(State::Kept),

@@ -273,6 +273,7 @@ fn describe(command: &Command) -> Option<String> {
         | Command::Audit { .. }
         | Command::CheckOrigins { .. }
         | Command::RecordIdentity { .. }
+        | Command::RecordLoss(_)
         | Command::RecordServer(_)
         | Command::AdvanceRestore { .. }
         | Command::SetVersion { .. }

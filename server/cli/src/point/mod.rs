@@ -17,10 +17,9 @@ mod programs;
 mod restore;
 mod take;
 
-use std::{path::Path, process::ExitCode};
+use std::process::ExitCode;
 
 use clap::Subcommand;
-use verdict_protocol::{LogTime, ResourceName};
 use verdict_support::{
     escape::one_line,
     shutdown::{INTERRUPTED, StopSignals},
@@ -28,10 +27,7 @@ use verdict_support::{
 };
 
 pub(crate) use self::error::PointError;
-use self::{
-    error::{Context as _, Result},
-    manifest::Manifest,
-};
+use self::error::{Context as _, Result};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Point {
@@ -76,12 +72,6 @@ impl Point {
             result = work => result,
         }
     }
-}
-
-/// The databases of the point in this folder have the commits that were decided up to this time, and no others.
-pub(crate) fn read_databases_and_time(folder: &Path) -> Result<(Vec<ResourceName>, LogTime)> {
-    let manifest = Manifest::read(folder)?;
-    Ok((manifest.databases.into_keys().collect(), LogTime::from_millis(manifest.time_ms)))
 }
 
 /// Progress and warnings go to the standard error, so that the output stays one JSON document.

@@ -94,7 +94,7 @@ impl Restore {
                 "--to-end, --binary-logs and --replayed are only for MariaDB and MySQL: name the resources to restore",
             )),
             (Connector::Postgres(connector), Product::Postgres { restore_point: None, .. }) => {
-                postgres::plan_load(database, connector, entry.find_dump(&self.from)?).await
+                postgres::plan_load(database, connector, point, entry.find_dump(&self.from)?).await
             }
             (Connector::Postgres(connector), Product::Postgres { .. }) => {
                 postgres::plan_recovery(connector, point, entry).await

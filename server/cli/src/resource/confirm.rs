@@ -1,14 +1,18 @@
-//! `verdict resource confirm`: stores the identity of a database in the settings of the cluster.
+//! `verdict resource confirm`: stores the identity of a database in the settings of the cluster, or accepts the losses
+//! of a service.
 
 use clap::Args;
 use toml::{Table, Value};
 use verdict_admin::{
     connect::ClientError,
     settings::change_table,
+    views::losses::list_losses,
     views::resource::{PreparedView, ResourceView, resource_view},
 };
-use verdict_client::ErrorKind;
+use verdict_client::{ErrorKind, OperatorNote, wire::ToWire as _};
 use verdict_engine::settings::database_address;
+use verdict_proto::v1::RecordRepairRequest;
+use verdict_support::{format::format_count, output::print};
 
 use crate::{
     client::ClientArgs,
@@ -19,9 +23,9 @@ use crate::{
 pub(crate) struct Confirm {
     /// Name of the resource.
     name: String,
-    /// The new identity, as `verdict doctor` shows it.
+    /// The new identity of a database, as `verdict doctor` shows it. A service has none.
     #[arg(allow_hyphen_values = true)]
-    identity: String,
+    identity: Option<String>,
     #[command(flatten)]
     note: NoteArgs,
     #[command(flatten)]
@@ -31,6 +35,7 @@ pub(crate) struct Confirm {
 impl Confirm {
     pub(super) async fn run(self) -> Result<(), ClientError> {
         let Self { name, identity, note, client } = self;
+        let Some(identity) = identity else { return confirm_service(&client, name, note.into()).await };
         let verdict = client.connect()?;
         let resources = verdict.list_resources().await?;
         let status = resources.into_iter().find(|status| status.resource.as_str() == name);
@@ -53,6 +58,21 @@ impl Confirm {
         print_rollbacks(&status);
         Ok(())
     }
+}
+
+async fn confirm_service(client: &ClientArgs, name: String, note: OperatorNote) -> Result<(), ClientError> {
+    let verdict = client.connect()?;
+    let request = RecordRepairRequest { service: name.clone(), note: Some(note.to_wire()), ..Default::default() };
+    verdict.record_repair(request).await?;
+    let waiting = list_losses(&verdict, &name, false).await?.transactions.len() as u64;
+    let text = |_: &_| match waiting {
+        0 => format!("confirmed {name}"),
+        _ => {
+            let sagas = format_count(waiting, "saga still waits", "sagas still wait");
+            format!("confirmed {name}; {sagas} for `verdict resource repair` or `verdict tx cancel`")
+        }
+    };
+    Ok(print(client.output, &serde_json::json!({ "resource": name, "waiting_sagas": waiting }), text)?)
 }
 
 /// To the standard error, so that the output stays one JSON document.

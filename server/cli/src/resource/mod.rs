@@ -3,6 +3,7 @@
 mod confirm;
 mod list;
 mod losses;
+mod repair;
 mod trial;
 
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
@@ -63,15 +64,19 @@ pub(crate) enum Resource {
     ///
     /// The requests are real, so use a test account. Needs no cluster. Exits with 1 if the service breaks a promise.
     Try(trial::Try),
-    /// List the commits that databases have lost in a failover or restore.
+    /// List the transactions of which a database or a service has lost a part in a failover or restore.
     ///
-    /// Shows each transaction with the databases that have lost its branches and those that have kept them, and the
+    /// Shows each transaction with the resources that have lost its branches and those that have kept them, and the
     /// prepared branches that a confirmation would roll back.
     Losses(losses::Losses),
-    /// Trust the new identity of a database after a failover or restore. No node needs a restart.
+    /// Repair the lost transactions with your own program, and confirm the server.
     ///
-    /// Repair what `verdict resource losses` lists first. The confirmation ends the alerts, and rolls back the prepared
-    /// branches that have no outcome.
+    /// Runs the program once for each transaction, and records those for which it succeeds, so the command can be run again.
+    /// A saga that waits repeats its lost steps instead. Exits with 1 if anything still needs an admin. See docs/failovers.md.
+    Repair(repair::Repair),
+    /// Trust a database or service after a failover or restore that you have repaired by hand.
+    ///
+    /// The confirmation ends the alerts, and rolls back the prepared branches that have no outcome. No node needs a restart.
     Confirm(confirm::Confirm),
 }
 
@@ -143,6 +148,7 @@ impl Resource {
                 confirm.run().await?;
                 return Ok(ExitCode::SUCCESS);
             }
+            Self::Repair(repair) => return Ok(repair.run().await?),
             Self::Try(trial) => return trial.run().await,
             Self::Check(check) => check,
         };

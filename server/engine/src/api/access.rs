@@ -36,7 +36,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Cluster/ResolveUnchanged" | "WebSteps/ForceRetry" | "Doctor/ListUndos" => &[Operator, Admin],
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
         "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
-        "Cluster/ChangeMembers" => &[Admin],
+        "Cluster/ChangeMembers" | "Doctor/RecordRepair" => &[Admin],
         "Backups/GetRestore" | "SagaLists/List" | "WebSteps/ListParked" => &[Reader, Operator, Admin],
         "Backups/Backup" | "Backups/AdvanceRestore" | "Backups/ListFrozen" | "Backups/Thaw" => &[Admin],
         "BackupLog/ReadLog" | "BackupLog/ReadSnapshot" => &[Admin],

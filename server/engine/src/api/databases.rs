@@ -14,8 +14,6 @@ pub struct DatabaseStats {
     pub is_configured: bool,
     pub is_unreachable: bool,
     pub has_unconfirmed_identity: bool,
-    /// The commits that are lost or unclear, until an admin confirms the identity. All nodes know it.
-    pub lost_commits: u64,
     /// For how long the oldest branch has been seen prepared.
     pub oldest_prepared: Duration,
     pub longest_lock_wait: Duration,
@@ -33,6 +31,19 @@ impl Services {
         self.0.sweep_results.locks.victims.load(Relaxed)
     }
 
+    /// The transactions that wait for a repair: for each database, and for each service that has any. All nodes know them.
+    #[must_use]
+    pub fn lost_commits(&self) -> BTreeMap<ResourceName, u64> {
+        let (settings, all) = self.0.group.read(|ledger, _| (ledger.settings().clone(), losses(ledger).clone()));
+        let databases = settings.resources.iter().filter(|(_, address)| ResourceKind::parse(address).is_database());
+        let mut counts: BTreeMap<ResourceName, u64> = databases.map(|(name, _)| (name.clone(), 0)).collect();
+        for (name, losses) in all {
+            let count = summarize(&name, &losses, Option::is_none).map_or(0, |it| it.lost + it.unclear);
+            counts.insert(name, count);
+        }
+        counts
+    }
+
     #[must_use]
     pub fn database_stats(&self) -> BTreeMap<ResourceName, DatabaseStats> {
         let results = &self.0.sweep_results;
@@ -44,9 +55,6 @@ impl Services {
         });
         let stats = |name: &ResourceName| {
             let mut stats = DatabaseStats { is_configured: results.has_agent(name), ..DatabaseStats::default() };
-            let losses = self.0.group.read(|ledger, _| losses(ledger).get(name).cloned());
-            let summary = losses.and_then(|losses| summarize(name, &losses, Option::is_none));
-            stats.lost_commits = summary.map_or(0, |it| it.lost + it.unclear);
             [stats.last_point, stats.last_dump] = points[name];
             if let Some(sweep) = results.get(name) {
                 stats.is_unreachable = sweep.error.is_some();

@@ -12,8 +12,8 @@ use tonic::{Request, Response, Status};
 use verdict_participant::xa::{self, CheckResult};
 use verdict_proto::v1::{
     ListFindingsRequest, ListFindingsResponse, ListLockWaitsRequest, ListLockWaitsResponse, ListLossesRequest,
-    ListLossesResponse, ListUndosRequest, ListUndosResponse, NodeFinding, doctor_server::Doctor,
-    node_finding::Severity,
+    ListLossesResponse, ListUndosRequest, ListUndosResponse, NodeFinding, RecordRepairRequest, RecordRepairResponse,
+    doctor_server::Doctor, node_finding::Severity,
 };
 use verdict_protocol::{ResourceName, known_server};
 
@@ -71,6 +71,13 @@ impl Doctor for Service {
     }
 
     async fn list_losses(&self, request: Request<ListLossesRequest>) -> Result<Response<ListLossesResponse>, Status> {
+        self.0.route(request).await
+    }
+
+    async fn record_repair(
+        &self,
+        request: Request<RecordRepairRequest>,
+    ) -> Result<Response<RecordRepairResponse>, Status> {
         self.0.route(request).await
     }
 

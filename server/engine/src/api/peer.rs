@@ -25,10 +25,10 @@ use verdict_proto::{
         GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest, InquireRequest, ListAuditRequest,
         ListFrozenRequest, ListLockWaitsRequest, ListLossesRequest, ListParkedRequest, ListRequest,
         ListResourcesRequest, ListSagasRequest, ListUndosRequest, OpenSessionRequest, PauseCommitsRequest,
-        ReadLogRequest, RecordPointRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest,
-        ResolveUnchangedRequest, ResumeCommitsRequest, RetryRequest, ReviewRequest, RollbackRequest, RunSagaRequest,
-        SagaRequest, ScanRecordsRequest, SignalRequest, ThawRequest, TransferLeaderRequest, UpgradeRequest,
-        VoteRequest, WebSagaRequest,
+        ReadLogRequest, RecordPointRequest, RecordRepairRequest, ReportDoubtRequest, ReportSettledRequest,
+        ResolveRequest, ResolveUnchangedRequest, ResumeCommitsRequest, RetryRequest, ReviewRequest, RollbackRequest,
+        RunSagaRequest, SagaRequest, ScanRecordsRequest, SignalRequest, ThawRequest, TransferLeaderRequest,
+        UpgradeRequest, VoteRequest, WebSagaRequest,
     },
 };
 use verdict_protocol::ResourceName;
@@ -207,6 +207,7 @@ impl Peer for Service {
             PauseCommitsRequest::KIND => api.answer_forwarded::<PauseCommitsRequest>(body, caller).await,
             ResumeCommitsRequest::KIND => api.answer_forwarded::<ResumeCommitsRequest>(body, caller).await,
             RecordPointRequest::KIND => api.answer_forwarded::<RecordPointRequest>(body, caller).await,
+            RecordRepairRequest::KIND => api.answer_forwarded::<RecordRepairRequest>(body, caller).await,
             ListUndosRequest::KIND => api.answer_forwarded::<ListUndosRequest>(body, caller).await,
             ListLossesRequest::KIND => api.answer_forwarded::<ListLossesRequest>(body, caller).await,
             ThawRequest::KIND => api.answer_forwarded::<ThawRequest>(body, caller).await,

@@ -13,6 +13,7 @@ use verdict_protocol::{
 use super::{
     Services, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall, sagas::with_long_results, wire,
 };
+use crate::participants::await_check_of_steps;
 
 #[derive(Debug)]
 struct Service(Arc<ApiContext>);
@@ -108,6 +109,9 @@ impl LeaderCall for SignalRequest {
         };
         let is_repeat = vote == Vote::Prepared
             && api.group.read(|ledger, _| ledger.transaction(xid)?.branches.get(&number)?.vote).is_some();
+        if vote == Vote::Prepared && !is_repeat && !await_check_of_steps(&api.group, xid).await {
+            return Err(ApiError::Congested("the check of a service that has lost steps".to_owned()));
+        }
         if !is_repeat {
             api.record_intervention(|| format!("{verb} step {number} of {xid}")).await;
         }

@@ -42,6 +42,7 @@ impl Group {
         let version = state.ledger.settings_version();
         let cluster_version = state.ledger.version();
         let period = digests::period(&state.ledger);
+        let losses_index = state.ledger.losses_index();
         let mut applied = apply_versioned(&mut state.ledger, position.index, entry);
         let late_reads = self.check_reads(&mut state).inspect_err(|error| self.break_down(&mut state, error))?;
         // With real threads, a bucket can leave memory after the prefetch.
@@ -69,15 +70,31 @@ impl Group {
         }
         let sagas = state.ledger.take_ended_sagas();
         sagas.iter().for_each(|(xid, _)| state.web_requests.forget(*xid));
-        let commits = take_ended_commits(&mut state.ledger).into_iter();
-        let settings = state.ledger.settings();
-        let commits =
-            commits.filter_map(|(xid, it)| Some((xid, commit_details::for_history(&it, settings)?))).collect();
+        if state.ledger.losses_index() != losses_index {
+            state.activity.repaired_at = at;
+        }
+        let commits = self.take_commits(&mut state);
         self.handle_events(state, [Event::Applied { changes }]);
         if is_initialized != was_initialized {
             self.leadership_changed.notify_waiters();
         }
         Ok((at, applied, Ended { sagas, commits }))
+    }
+
+    /// Returns the commits that the last entry has ended, as far as the history keeps their branches.
+    fn take_commits(&self, state: &mut GroupState) -> Vec<(Xid, Vec<u8>)> {
+        let GroupState { ledger, activity, .. } = state;
+        let mut commits = Vec::new();
+        for (xid, commit) in take_ended_commits(ledger) {
+            let Some(details) = commit_details::for_history(&commit, ledger) else { continue };
+            commits.push((xid, details));
+            for branch in commit.branches.values() {
+                if activity.record_commit(&branch.resource, ledger.at()) {
+                    self.database_resumed.notify_waiters();
+                }
+            }
+        }
+        commits
     }
 }
 

@@ -13,6 +13,7 @@
 //! timer) takes the lock, and the coordinator's effects are started before it is released. Nothing awaits under the
 //! lock, so a caller that disconnects leaves no work half done.
 
+pub(crate) mod activity;
 mod apply;
 mod conversion;
 pub(crate) mod digests;
@@ -90,6 +91,8 @@ pub(crate) struct Group {
     pub(crate) leadership_changed: Notify,
     /// The cluster was initialized, or has other settings or another version. It has one waiter, which misses no change.
     pub(crate) settings_changed: Notify,
+    /// A commit has ended in a database that was idle.
+    pub(crate) database_resumed: Notify,
 }
 
 #[derive(Debug)]
@@ -128,6 +131,7 @@ struct GroupState {
     settlements: BTreeMap<BranchId, (u64, Settlement)>,
     last_settlement: u64,
     remarks: Remarks,
+    activity: activity::Activity,
     web_requests: web_requests::WebRequests,
     /// How many bytes of payloads and results open transactions may have before new work is refused.
     max_open_bytes: usize,
@@ -163,6 +167,7 @@ impl Group {
             settlements: BTreeMap::new(),
             last_settlement: 0,
             remarks: Remarks::default(),
+            activity: activity::Activity::default(),
             web_requests: web_requests::WebRequests::default(),
             max_open_bytes: DEFAULT_OPEN_BYTES,
             full_disks: BTreeSet::new(),
@@ -184,6 +189,7 @@ impl Group {
             wake_changed: Notify::new(),
             leadership_changed: Notify::new(),
             settings_changed: Notify::new(),
+            database_resumed: Notify::new(),
         }
     }
 
@@ -255,6 +261,7 @@ impl Group {
 impl GroupState {
     fn stamp(&self, resource: Option<&ResourceName>) -> Option<Stamp> {
         let cluster = self.ledger.cluster()?;
+        let resource = resource.filter(|resource| !self.activity.unchecked.contains(*resource));
         let horizon = resource.map_or(LogTime::default(), |resource| self.ledger.settled_horizon(resource));
         // Rounded down to a bucket: participants clean up each time it moves.
         let horizon = horizon.minus(horizon.as_millis() % self.ledger.rules().bucket_ms);

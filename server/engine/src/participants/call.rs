@@ -27,6 +27,7 @@ use super::{
     contacts::Failure,
     directory::Participant,
     message::Message,
+    services::{EarlierSteps, check_earlier_steps, needs_check},
     web::{fence_without_request, settle_without_request},
 };
 use crate::{
@@ -95,6 +96,12 @@ impl Call {
             {
                 return group.report(stamp.term, |leads| leads.map(|_| event));
             }
+            if message.advances_saga()
+                && needs_check(&group, message.head().0.xid)
+                && let Some(event) = Box::pin(Self::check_earlier_steps(&group, &message)).await
+            {
+                return group.report(stamp.term, |leads| leads.map(|_| event));
+            }
             if let Some(event) = fence_without_request(&group, &message) {
                 return group.report(stamp.term, |leads| leads.map(|_| event));
             }
@@ -122,6 +129,19 @@ impl Call {
         }
         let (step, _, stamp) = message.head();
         Some(message.failure(Failure::unreached(group.keep_parked(step, stamp.term).await?)))
+    }
+
+    /// The result for a step that must not run now.
+    async fn check_earlier_steps(group: &Group, message: &Message) -> Option<Event> {
+        let step = message.head().0;
+        let why = match check_earlier_steps(group, step.xid).await {
+            // The saga may have been aborted during the check.
+            EarlierSteps::Trusted if group.read(|_, coordinator| coordinator.awaits_vote(step)) => return None,
+            EarlierSteps::Trusted => "the saga is decided".to_owned(),
+            EarlierSteps::Lost => "an earlier step is lost: see `verdict resource losses`".to_owned(),
+            EarlierSteps::Unread(service) => format!("waits until {service} shows that it has kept an earlier step"),
+        };
+        Some(message.failure(Failure::StillRunning(why)))
     }
 
     /// Returns a request that this call cannot answer.

@@ -23,6 +23,32 @@ pub(super) const MAX_CALLS: usize = 8_192;
 /// The last error is kept for each branch.
 const MAX_ERROR_BYTES: usize = 1_000;
 
+/// A database cannot fail over within a shorter pause between two replies.
+const SHORTEST_OUTAGE: Duration = Duration::from_millis(200);
+
+/// When a participant has done work for this node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Activity {
+    pub(super) began_at: Option<Instant>,
+    pub(super) worked_at: Option<Instant>,
+    /// The time of its last error, or the end of its last pause.
+    pub(super) paused_until: Option<Instant>,
+}
+
+impl Activity {
+    pub(super) fn is_pausing(&self, now: Instant) -> bool {
+        self.worked_at.is_none_or(|at| now.saturating_duration_since(at) >= SHORTEST_OUTAGE)
+    }
+
+    fn record_work(&mut self, now: Instant) {
+        if self.is_pausing(now) {
+            self.paused_until = Some(now);
+        }
+        self.began_at.get_or_insert(now);
+        self.worked_at = Some(now);
+    }
+}
+
 /// Why an attempt failed.
 #[derive(Debug)]
 pub(super) enum Failure {
@@ -61,6 +87,7 @@ struct ContactState {
     replied_at: Option<Instant>,
     succeeded_at: Option<Instant>,
     probed_at: Option<Instant>,
+    activity: Activity,
     /// The error with which the participant was lost.
     lost: Option<CallFailure>,
 }
@@ -140,6 +167,10 @@ impl Contact {
         state.lost.clone().map(Err).or(state.replied_at.map(|_| Ok(())))
     }
 
+    pub(super) fn activity(&self) -> Activity {
+        self.state.lock().activity
+    }
+
     pub(super) fn has_replied_lately(&self) -> bool {
         let replied_at = self.state.lock().replied_at;
         replied_at.is_some_and(|at| at.elapsed() <= LOST_AFTER)
@@ -151,6 +182,7 @@ impl Contact {
         (state.replied_at, state.succeeded_at) = (Some(now), Some(now));
         if let Some(began) = began {
             state.congestion.record(began, now);
+            state.activity.record_work(now);
         }
         let was_lost = state.lost.take().is_some();
         drop(state);
@@ -161,6 +193,7 @@ impl Contact {
 
     fn record_failure(&self, error: &CallFailure) {
         let mut state = self.state.lock();
+        state.activity.paused_until = Some(Instant::now());
         let only_fails = state.succeeded_at.is_none_or(|at| at.elapsed() > LOST_AFTER);
         let is_newly_lost = only_fails && state.lost.replace(error.clone()).is_none();
         drop(state);

@@ -12,6 +12,7 @@ use super::{
     contacts::{Failure, MAX_CALLS},
     directory::{Directory, Participant},
     message::Message,
+    services::ServiceChecks,
     traces::Traces,
 };
 use crate::{group::Group, panics::catch_in_driver, tasks::Tasks};
@@ -27,12 +28,19 @@ pub(crate) struct Dispatcher {
     pub(crate) directory: Directory,
     pub(super) idle: IdleCalls,
     pub(crate) traces: Mutex<Traces>,
+    pub(super) services: ServiceChecks,
     pub(super) tasks: Tasks,
 }
 
 impl Dispatcher {
     pub(crate) fn new(directory: Directory, tasks: Tasks) -> Self {
-        Self { directory, idle: IdleCalls::default(), traces: Mutex::default(), tasks }
+        Self {
+            directory,
+            idle: IdleCalls::default(),
+            traces: Mutex::default(),
+            services: ServiceChecks::default(),
+            tasks,
+        }
     }
 
     /// Starts an attempt. The caller holds the group's lock.

@@ -46,6 +46,11 @@ impl Message {
         }
     }
 
+    /// Whether it takes an undecided saga towards its commit.
+    pub(super) fn advances_saga(&self) -> bool {
+        self.is_step() && !self.follows_decision() && !self.is_fence()
+    }
+
     /// Whether it undoes or confirms work, instead of doing it.
     pub(crate) fn settles(&self) -> bool {
         matches!(self, Self::Settle { .. } | Self::SettleStep(OnePhase { fence: true, .. }))

@@ -17,9 +17,11 @@ mod contacts;
 mod directory;
 mod dispatcher;
 pub(crate) mod error_kinds;
+mod findings;
 mod inquirer;
 mod message;
 mod request_slots;
+pub(crate) mod services;
 mod streams;
 mod traces;
 mod web;
@@ -32,6 +34,7 @@ pub(crate) use self::{
     directory::Directory,
     dispatcher::Dispatcher,
     message::Message,
+    services::await_check_of_steps,
     streams::{
         AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, QUIET_AFTER, Streams, Violation,
     },

@@ -18,4 +18,5 @@ pub(crate) use self::{
     judge::{Action, Loss, Problem, is_overdue, judge, missing_steps, shows_abort},
     scan::Scan,
     survey::Survey,
+    tables::Table,
 };

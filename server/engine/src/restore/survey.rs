@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use verdict_client::{Stamp, with_causes};
 use verdict_participant::{NotAnswered, Settle, records::Page, xa::XaOutcome};
-use verdict_protocol::{BranchId, ResourceKind, ResourceName, Xid};
+use verdict_protocol::{BranchId, ResourceName, Xid};
 
 use super::{
     Holding, Holdings,
@@ -59,7 +59,7 @@ impl Survey {
                     let fence = Settle { stamp, branch: invented, resource: resource.clone(), payload: Bytes::new() };
                     manager.rollback(fence).await?;
                 }
-                if matches!(participant.kind(), ResourceKind::Endpoint | ResourceKind::Stream) {
+                if participant.kind().may_have_table() {
                     let resource = resource.clone();
                     let manager = Arc::clone(&manager);
                     table = Some(Table { resource, manager, stamp, calls: Arc::clone(numbers) });
@@ -88,7 +88,9 @@ impl Survey {
 
     /// The records of one transaction, by the tables that reply.
     pub(super) async fn read_tables(&mut self, xid: Xid) -> BTreeMap<ResourceName, Page> {
-        let replies = join_all(self.tables.iter().map(|table| table.read_transaction(xid)).collect::<Vec<_>>()).await;
+        let xids = [xid].into();
+        let replies =
+            join_all(self.tables.iter().map(|table| table.read_transactions(&xids)).collect::<Vec<_>>()).await;
         let mut pages = BTreeMap::new();
         for (table, reply) in self.tables.iter().zip(replies) {
             match reply {

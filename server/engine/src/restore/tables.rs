@@ -1,15 +1,18 @@
 //! Reads the records of participants.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering::Relaxed},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
 };
 
 use thiserror::Error;
 use verdict_client::{Stamp, with_causes};
 use verdict_participant::{
     OnePhase, ResourceManager,
-    records::{Page, Query, reserved_xid},
+    records::{PAGE_RECORDS, Page, Query, reserved_xid},
 };
 use verdict_protocol::{BranchId, ResourceName, Xid};
 
@@ -19,7 +22,7 @@ use super::survey::within_time;
 const BRANCHES: u16 = 16;
 
 #[derive(Debug, Error)]
-pub(super) enum Unread {
+pub(crate) enum Unread {
     /// Its records may prove an outcome.
     #[error("{0}")]
     Silent(String),
@@ -29,16 +32,16 @@ pub(super) enum Unread {
 }
 
 #[derive(Debug)]
-pub(super) struct Table {
-    pub(super) resource: ResourceName,
-    pub(super) manager: Arc<dyn ResourceManager>,
-    pub(super) stamp: Stamp,
+pub(crate) struct Table {
+    pub(crate) resource: ResourceName,
+    pub(crate) manager: Arc<dyn ResourceManager>,
+    pub(crate) stamp: Stamp,
     /// A participant would take a call with the number of a running one for its repeat.
-    pub(super) calls: Arc<AtomicU32>,
+    pub(crate) calls: Arc<AtomicU32>,
 }
 
 impl Table {
-    pub(super) async fn read(&self, query: Query) -> Result<Page, Unread> {
+    pub(crate) async fn read(&self, query: Query) -> Result<Page, Unread> {
         let term = u32::from(self.stamp.term.to_le_bytes()[0]);
         let number = (term << 22) + self.calls.fetch_add(1, Relaxed) % (1 << 22) + 1;
         let branch = BranchId { xid: reserved_xid(), number };
@@ -52,13 +55,19 @@ impl Table {
             .ok_or_else(|| Unread::NoRecords("it lists no records: it has no branch table, or an older SDK".to_owned()))
     }
 
-    pub(super) async fn read_transaction(&self, xid: Xid) -> Result<Page, Unread> {
+    /// The records of these transactions, in their order.
+    pub(crate) async fn read_transactions(&self, xids: &BTreeSet<Xid>) -> Result<Page, Unread> {
+        let start_of = |xid: &Xid| BranchId { xid: *xid, number: 0 };
         let mut all = Page::default();
-        let mut next = Some(Query { after: BranchId { xid, number: 0 }, limit: BRANCHES });
-        while let Some(query) = next.filter(|query| query.after.xid == xid) {
+        let mut next = xids.first().map(start_of);
+        while let Some(after) = next {
+            let left = u16::try_from(xids.range(after.xid..).count()).unwrap_or(u16::MAX);
+            let query = Query { after, limit: left.saturating_mul(BRANCHES).min(PAGE_RECORDS) };
             let page = self.read(query).await?;
-            (all.horizon, next) = (page.horizon, page.next(query));
-            all.records.extend(page.records.into_iter().filter(|(branch, _)| branch.xid == xid));
+            let last = page.next(query).map(|query| query.after);
+            next = last.and_then(|last| Some(start_of(xids.range(last.xid..).next()?).max(last)));
+            all.horizon = page.horizon;
+            all.records.extend(page.records.into_iter().filter(|(branch, _)| xids.contains(&branch.xid)));
         }
         Ok(all)
     }

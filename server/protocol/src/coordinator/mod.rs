@@ -354,6 +354,7 @@ impl Coordinator {
             }
             Change::ResendOutcome { branch } => self.send_outcome(now, *branch, ledger, effects),
             Change::PromiseBroken { branch } => effects.push(Effect::Report(Anomaly::PromiseBroken(*branch))),
+            Change::StepLost { step } => self.repeat_step(now, *step, ledger, effects),
             Change::Settled { branch } => {
                 if let Some(progress) = self.progress.get_mut(&branch.xid) {
                     progress.finish_outcome_call(*branch, &mut self.timers);

@@ -15,6 +15,7 @@ const PROPOSE_AGAIN_MS: u64 = 1_000;
 const MAX_NAMED: usize = 4;
 /// The maximum length of an error in the reason of an abort, in characters.
 const MAX_ERROR_CHARS: usize = 200;
+const LOST_STEP: &str = "a service has lost a step in a failover or restore, and it was not repeated in time";
 
 impl Coordinator {
     pub(super) fn handle_timers(&mut self, now: LogTime, ledger: &Ledger, effects: &mut Vec<Effect>) {
@@ -89,6 +90,7 @@ impl Coordinator {
             {
                 self.resume_built_ins(now, branch.xid, ledger, effects);
             }
+            Phase::Voting { .. } if ledger.has_lost_step(branch.xid) => {}
             Phase::Voting { .. } => {
                 if record.vote.is_none() && Parking::of(ledger, branch).is_none() {
                     progress.resend_prepare(now, branch, &record.resource, &record.payload, &mut self.timers, effects);
@@ -134,6 +136,7 @@ impl Coordinator {
         let progress = self.progress.entry(xid).or_default();
         if !progress.votes_proposed && !std::mem::replace(&mut progress.abort_proposed, true) {
             let reason = match give_up.filter(|(at, _)| *at <= now) {
+                _ if ledger.has_lost_step(xid) => Reason::new(ReasonCode::Deadline, LOST_STEP),
                 Some((_, number)) => give_up_reason(transaction, number, progress, &self.timers.scheduler),
                 None if matches!(transaction.phase, Phase::Active { .. }) => work_timeout_reason(self.lock_wait(xid)),
                 None => timeout_reason(transaction, progress, &self.timers.scheduler),

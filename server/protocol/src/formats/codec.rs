@@ -132,6 +132,7 @@ fn place(command: Command, format: ClusterVersion) -> Place {
             return Place::Operation(Operation::RecordIdentity(resource, identity));
         }
         Command::RecordServer(record) => return Place::Operation(Operation::RecordServer(record)),
+        Command::RecordLoss(record) => return Place::Operation(Operation::RecordLoss(record)),
         Command::Thaw(thaw) => return Place::Operation(Operation::Thaw(thaw)),
         Command::SetVersion { note, configured } => return Place::SetVersion(SetVersion { note, configured }),
         Command::Remark { .. } => return Place::Remarks,
@@ -178,6 +179,7 @@ fn read_operation(operation: Operation) -> Command {
         Operation::AbortAbandoned(branch) => Command::AbortAbandoned { branch },
         Operation::RecordIdentity(resource, identity) => Command::RecordIdentity { resource, identity },
         Operation::RecordServer(record) => Command::RecordServer(record),
+        Operation::RecordLoss(record) => Command::RecordLoss(record),
         Operation::Thaw(thaw) => Command::Thaw(thaw),
     }
 }

@@ -6,7 +6,7 @@
 //!   5 · postcard(at, commands, optional SetVersion, optional Operation, remarks)
 //!   6 · as 5, with further operations
 //!   7, 8 · as 6, each with a further operation
-//!   9 · as 8, with further commands and remarks
+//!   9 · as 8, with further commands, remarks and an operation
 //! ```
 //!
 //! Postcard stores fields and variants by position, so an enum can only gain variants at its end. [`codec`](super::codec)
@@ -23,9 +23,9 @@ use super::{
 };
 use crate::{
     BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, DecodeError, Fact, Fingerprint, Instance, Key,
-    KnownIdentity, ListedBranch, LogTime, NewBranch, OperatorNote, Origin, Reason, Remark, Resolution, ResourceName,
-    RestoreStage, SagaPlan, Secret, ServerRecord, SessionName, SessionRef, Settings, SettledItem, StepOutput,
-    TenantName, Thaw, Timeouts, Vote, Xid,
+    KnownIdentity, ListedBranch, LogTime, LossRecord, NewBranch, OperatorNote, Origin, Reason, Remark, Resolution,
+    ResourceName, RestoreStage, SagaPlan, Secret, ServerRecord, SessionName, SessionRef, Settings, SettledItem,
+    StepOutput, TenantName, Thaw, Timeouts, Vote, Xid,
 };
 
 /// A change of the ledger, as the log stores it.
@@ -145,6 +145,8 @@ pub(crate) enum Operation {
     RecordIdentity(ResourceName, KnownIdentity),
     /// Needs cluster version 8.
     RecordServer(Box<ServerRecord>),
+    /// Needs cluster version 9.
+    RecordLoss(Box<LossRecord>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

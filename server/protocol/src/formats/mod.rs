@@ -6,6 +6,7 @@ pub(crate) mod codec;
 pub(crate) mod digest;
 mod format1;
 pub(crate) mod layout;
+mod losses;
 pub(crate) mod snapshot;
 pub(crate) mod upgrade;
 pub(crate) mod version;

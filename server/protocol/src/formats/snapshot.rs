@@ -16,6 +16,7 @@
 //!   "restore-at-INDEX"    the frozen window and the thawed transactions, if the cluster was restored
 //!   "identities-at-INDEX"   from version 7, the identities of databases, if there are any
 //!   "servers-at-INDEX", "losses-INDEX"   from version 8, their servers, and the commits that were lost up to this index
+//!   "markers-at-INDEX", "services-at-INDEX"   from version 9, what shows whether a database or a service has gone back
 //! ```
 //!
 //! The store never writes a known name again, so names end with the cluster version (".v5"). Those that the releases of
@@ -30,6 +31,7 @@ use thiserror::Error;
 use super::{
     codec::{self, advise, decode_whole},
     format1,
+    losses::LossesSection,
 };
 use crate::{
     BranchId, ClusterId, ClusterVersion, Ledger, LogTime, OpenTransaction, Outcome, Phase, Remark, Secret, Settings,
@@ -53,6 +55,8 @@ const REMARKS_PART: &str = "remarks-part-";
 const IDENTITIES: &str = "identities-at-";
 const SERVERS: &str = "servers-at-";
 const LOSSES: &str = "losses-";
+const MARKERS: &str = "markers-at-";
+const SERVICES: &str = "services-at-";
 const RESTORE: &str = "restore-at-";
 
 /// Encodes a section when its bytes are needed. A section that the store or the peer has already is never encoded.
@@ -210,12 +214,18 @@ impl LedgerSnapshot {
         if !identities.is_empty() {
             sections.push((format!("{IDENTITIES}{index}"), Box::new(move || codec::encode(format, &identities))));
         }
-        let Failovers { servers, losses, losses_index } = ledger.failovers;
+        let Failovers { servers, markers, services, losses, losses_index } = ledger.failovers;
         if !servers.is_empty() {
             sections.push((format!("{SERVERS}{index}"), Box::new(move || codec::encode(format, &servers))));
         }
+        if !markers.is_empty() {
+            sections.push((format!("{MARKERS}{index}"), Box::new(move || codec::encode(format, &markers))));
+        }
+        if !services.is_empty() {
+            sections.push((format!("{SERVICES}{index}"), Box::new(move || codec::encode(format, &services))));
+        }
         if !losses.is_empty() {
-            let body = move || codec::encode(format, &(losses_index, losses));
+            let body = move || LossesSection { index: losses_index, losses }.encode(format);
             sections.push((format!("{LOSSES}{losses_index}"), Box::new(body)));
         }
         if cluster_version > ClusterVersion::V4 {
@@ -347,7 +357,12 @@ impl Ledger {
         } else if name.starts_with(SERVERS) {
             self.failovers.servers = decode_whole(body)?;
         } else if name.starts_with(LOSSES) {
-            (self.failovers.losses_index, self.failovers.losses) = decode_whole(body)?;
+            let section = LossesSection::decode(format, body)?;
+            (self.failovers.losses_index, self.failovers.losses) = (section.index, section.losses);
+        } else if name.starts_with(MARKERS) {
+            self.failovers.markers = decode_whole(body)?;
+        } else if name.starts_with(SERVICES) {
+            self.failovers.services = decode_whole(body)?;
         } else if name.starts_with(AUDIT) {
             self.audit = Arc::new(decode_whole(body)?);
         } else if name.starts_with(FACTS) {

@@ -9,8 +9,8 @@ use super::{
     transition::{Action, Input, next_action},
 };
 use crate::{
-    Answer, BranchId, BranchNumber, ClientVote, Conclusion, ListedBranch, Outcome, Reason, ReasonCode, Refusal,
-    SessionRef, Settlement, StepOutput, Vote, Xid, formats::digest::list_digest,
+    Answer, BranchId, BranchNumber, ClientVote, ClusterVersion, Conclusion, ListedBranch, Outcome, Reason, ReasonCode,
+    Refusal, SessionRef, Settlement, StepOutput, Vote, Xid, formats::digest::list_digest,
 };
 
 impl Ledger {
@@ -143,7 +143,13 @@ impl Ledger {
                 }
                 branch.vote = Some(vote);
                 if let Some(saga) = transaction.saga.as_mut().filter(|_| vote != Vote::Refused) {
-                    saga.outputs.insert(id.number, (self.at, output.clone()));
+                    // A step that was lost and repeated keeps its time, from which later timers run.
+                    let lost = saga.outputs.remove(&id.number).filter(|_| self.version >= ClusterVersion::V9);
+                    let done_at = lost.as_ref().map_or(self.at, |(at, _)| *at);
+                    if let Some((_, lost)) = lost {
+                        self.usage.subtract_bytes(id.xid, transaction.tenant.as_ref(), lost.result.len());
+                    }
+                    saga.outputs.insert(id.number, (done_at, output.clone()));
                     self.usage.add_bytes(id.xid, transaction.tenant.as_ref(), output.result.len());
                 }
                 self.update_in_doubt_count(id.xid, was_in_doubt);
@@ -240,6 +246,9 @@ impl Ledger {
         if transaction.missing_votes().next().is_some() {
             return false;
         }
+        if self.has_lost_step(xid) {
+            return false;
+        }
         match delegate.filter(|number| transaction.branches.get(number).is_some_and(|branch| branch.vote.is_none())) {
             None => self.decide(xid, Outcome::Committed, None, changes),
             Some(delegate) => {
@@ -259,6 +268,10 @@ impl Ledger {
         let reason = reason.map(|reason| self.reason_for_clients(xid, reason));
         if outcome == Outcome::Aborted {
             self.record_refusals(xid);
+            // A step that is lost needs no undo, so the abort makes its saga whole.
+            if self.has_lost_step(xid) {
+                self.take_lost_steps(xid);
+            }
         }
         self.record_step(xid, Step::Decided { outcome: Recorded::new(outcome, index), reason: reason.clone() });
         let list = self.closed_list_digest(xid).unwrap_or(0);

@@ -1,18 +1,25 @@
-//! The servers that have held each database, and the commits that were lost between them.
+//! The servers that have held each database.
 //!
-//! The leader finds both, and the ledger only keeps them for later leaders and for operators. The log stores the position of
-//! all fields.
+//! The leader finds them, and the ledger only keeps them for later leaders. The log stores the position of all fields.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
-use verdict_types::{ServerMark, Survival};
+use verdict_types::ServerMark;
 
-use super::{Ledger, OpenTransaction, identities::KnownIdentity};
-use crate::{Answer, BranchId, BranchNumber, Key, LogTime, OperatorNote, Refusal, ResourceName, Xid};
+use super::{
+    Ledger, OpenTransaction,
+    identities::KnownIdentity,
+    losses::{ListedCommit, ListedPeriod, Losses, LostCommit, UnclearPeriod},
+    services::KnownService,
+};
+use crate::{Answer, BranchId, ClusterVersion, LogTime, OperatorNote, Refusal, ResourceKind, ResourceName, Xid};
 
-/// How long losses are kept after an admin has confirmed them. All nodes must use the same value.
-const KEEP_CONFIRMED_MS: u64 = 7 * 24 * 3_600_000;
+/// Of each database. All nodes must use the same value.
+const KEPT_MARKERS: usize = 8;
 
 /// What a sweep has found in a database.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,48 +59,11 @@ pub struct ServerChange {
     pub watched_until: Option<LogTime>,
 }
 
-/// A committed transaction that a database lacks, or may lack.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LostCommit {
-    pub key: Option<Key>,
-    pub decided_at: LogTime,
-    /// All that voted PREPARED. Those at other resources count as kept.
-    pub branches: Vec<(BranchNumber, ResourceName, Survival)>,
-}
-
-impl LostCommit {
-    /// That of its worst branch.
-    #[must_use]
-    pub fn survival(&self) -> Survival {
-        self.branches.iter().map(|(.., survival)| *survival).max().unwrap_or(Survival::Unclear)
-    }
-}
-
-/// A time whose commits could not be examined one by one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnclearPeriod {
-    /// None if no beginning is known.
-    pub first: Option<LogTime>,
-    pub last: LogTime,
-    pub why: String,
-}
-
-/// Each loss has the time at which an admin confirmed the database's identity after it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Losses {
-    pub commits: BTreeMap<Xid, (LostCommit, Option<LogTime>)>,
-    pub periods: Vec<(UnclearPeriod, Option<LogTime>)>,
-}
-
-impl Losses {
-    fn confirmations(&self) -> impl Iterator<Item = Option<LogTime>> {
-        self.commits.values().map(|(_, at)| *at).chain(self.periods.iter().map(|(_, at)| *at))
-    }
-
-    #[must_use]
-    pub fn await_confirmation(&self) -> bool {
-        self.confirmations().any(|at| at.is_none())
-    }
+/// A time that the leader has written into a database. A copy that lacks it also lacks all that was decided after `logged_at`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LoggedMarker {
+    marker: LogTime,
+    logged_at: LogTime,
 }
 
 /// All parts take effect together, or none.
@@ -122,6 +92,9 @@ impl ServerRecord {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Failovers {
     pub(crate) servers: BTreeMap<ResourceName, Arc<KnownServer>>,
+    /// The latest ones of the present server, oldest first. Empty before cluster version 9, and so are the services.
+    pub(crate) markers: BTreeMap<ResourceName, VecDeque<LoggedMarker>>,
+    pub(crate) services: BTreeMap<ResourceName, KnownService>,
     pub(crate) losses: BTreeMap<ResourceName, Arc<Losses>>,
     /// The index of the entry that has last changed the losses.
     pub(crate) losses_index: u64,
@@ -132,9 +105,11 @@ pub fn known_server<'a>(ledger: &'a Ledger, resource: &ResourceName) -> Option<&
     ledger.failovers.servers.get(resource)
 }
 
+/// The latest marker that the database had for certain before this time.
 #[must_use]
-pub fn losses(ledger: &Ledger) -> &BTreeMap<ResourceName, Arc<Losses>> {
-    &ledger.failovers.losses
+pub fn marker_before(ledger: &Ledger, resource: &ResourceName, time: LogTime) -> Option<LogTime> {
+    let logged = ledger.failovers.markers.get(resource)?.iter().rfind(|it| it.logged_at < time)?;
+    Some(logged.marker)
 }
 
 /// Takes the committed transactions that the last entry ended, without sagas.
@@ -143,59 +118,88 @@ pub fn take_ended_commits(ledger: &mut Ledger) -> Vec<(Xid, Arc<OpenTransaction>
 }
 
 impl Ledger {
-    /// A late or repeated record does not have the next number, and is refused.
-    pub(super) fn record_server(&mut self, record: &ServerRecord) -> Answer {
-        let ServerRecord { resource, server, identity, commits, periods, found_again, action } = record;
+    /// A late or repeated record does not have the next number, and is refused. `copied_at` is the time of the copy that
+    /// has replaced the database.
+    pub(super) fn record_server(&mut self, record: &ServerRecord, copied_at: Option<LogTime>) -> Answer {
+        let ServerRecord { resource, server, identity, action, .. } = record;
         if server.number != self.failovers.servers.get(resource).map_or(1, |known| known.number + 1) {
             return Err(Refusal::Mismatch);
         }
         if let Some(identity) = identity {
             self.record_identity(resource, identity)?;
         }
-        self.failovers.servers.insert(resource.clone(), Arc::new(server.clone()));
-        let is_old = |at: &Option<LogTime>| at.is_some_and(|at| self.at.since(at) > KEEP_CONFIRMED_MS);
-        let has_old = self.failovers.losses.get(resource).is_some_and(|it| it.confirmations().any(|at| is_old(&at)));
-        if has_old || !(commits.is_empty() && periods.is_empty() && found_again.is_empty()) {
-            let losses = Arc::make_mut(self.failovers.losses.entry(resource.clone()).or_default());
-            losses.commits.retain(|_, (_, at)| !is_old(at));
-            losses.periods.retain(|(_, at)| !is_old(at));
-            found_again.iter().for_each(|xid| drop(losses.commits.remove(xid)));
-            losses.commits.extend(commits.iter().map(|(xid, commit)| (*xid, (commit.clone(), None))));
-            losses.periods.extend(periods.iter().map(|period| (period.clone(), None)));
-            self.failovers.losses_index = self.index;
+        let known = self.failovers.servers.insert(resource.clone(), Arc::new(server.clone()));
+        if known.is_some_and(|known| known.present.first != server.present.first) {
+            self.failovers.markers.remove(resource);
         }
+        self.drop_old_losses(resource);
+        if let Some(copied_at) = copied_at {
+            let holds =
+                |last_seen_at, confirmed_at: Option<LogTime>| last_seen_at < copied_at || confirmed_at.is_some();
+            let losses = self.losses_mut(resource);
+            losses.commits.retain(|_, listed| holds(listed.last_seen_at, listed.confirmed_at));
+            losses.periods.retain(|listed| holds(listed.last_seen_at, listed.confirmed_at));
+        }
+        self.list_findings(record);
         if let Some(action) = action {
-            self.record_action(
-                &OperatorNote { who: "the leader".to_owned(), why: String::new() },
-                action.clone(),
-                None,
-            );
+            self.record_finding(action);
         }
-        self.forget_removed_databases();
+        self.forget_removed_resources();
         Ok(())
     }
 
-    pub(super) fn confirm_losses(&mut self, resource: &ResourceName) {
-        let Some(losses) = self.failovers.losses.get_mut(resource).map(Arc::make_mut) else { return };
-        let of_commits = losses.commits.values_mut().map(|(_, at)| at);
-        for at in of_commits.chain(losses.periods.iter_mut().map(|(_, at)| at)) {
-            at.get_or_insert(self.at);
+    fn list_findings(&mut self, record: &ServerRecord) {
+        let ServerRecord { resource, server, commits, periods, found_again, .. } = record;
+        if commits.is_empty() && periods.is_empty() && found_again.is_empty() {
+            return;
         }
-        self.failovers.losses_index = self.index;
+        // The snapshots of version 8 do not have this time.
+        let change = server.change.as_ref().filter(|_| self.version >= ClusterVersion::V9);
+        let last_seen_at = change.map(|change| change.former.last.at).unwrap_or_default();
+        let losses = self.losses_mut(resource);
+        for xid in found_again {
+            losses.commits.remove(xid);
+        }
+        for (xid, commit) in commits {
+            let listed = ListedCommit { commit: commit.clone(), is_aborted: false, last_seen_at, confirmed_at: None };
+            losses.commits.insert(*xid, listed);
+        }
+        for period in periods {
+            losses.periods.push(ListedPeriod { period: period.clone(), last_seen_at, confirmed_at: None });
+        }
     }
-}
 
-impl Failovers {
-    /// `index` is that of the entry.
-    pub(super) fn retain(&mut self, index: u64, is_database: impl Fn(&ResourceName) -> bool) {
-        self.servers.retain(|name, _| is_database(name));
-        let before = self.losses.len();
-        self.losses.retain(|name, losses| is_database(name) && **losses != Losses::default());
-        if self.losses.is_empty() {
+    pub(super) fn record_finding(&mut self, action: &str) {
+        self.record_action(&OperatorNote { who: "the leader".to_owned(), why: String::new() }, action.to_owned(), None);
+    }
+
+    pub(super) fn record_marker(&mut self, resource: &ResourceName, marker: LogTime) {
+        if !self.failovers.servers.contains_key(resource) {
+            return;
+        }
+        let markers = self.failovers.markers.entry(resource.clone()).or_default();
+        markers.push_back(LoggedMarker { marker, logged_at: self.at });
+        if markers.len() > KEPT_MARKERS {
+            markers.pop_front();
+        }
+    }
+
+    pub(super) fn forget_removed_resources(&mut self) {
+        let kind = |name: &ResourceName| ResourceKind::of(name, &self.settings);
+        let is_database = |name: &ResourceName| kind(name).is_some_and(ResourceKind::is_database);
+        let Failovers { servers, markers, services, losses, losses_index } = &mut self.failovers;
+        self.identities.retain(|name, _| is_database(name));
+        servers.retain(|name, _| is_database(name));
+        markers.retain(|name, _| is_database(name));
+        services.retain(|name, _| kind(name).is_some_and(ResourceKind::may_have_table));
+        let before = losses.len();
+        losses
+            .retain(|name, losses| (is_database(name) || services.contains_key(name)) && **losses != Losses::default());
+        if losses.is_empty() {
             // No section of a snapshot has it then.
-            self.losses_index = 0;
-        } else if self.losses.len() != before {
-            self.losses_index = index;
+            *losses_index = 0;
+        } else if losses.len() != before {
+            *losses_index = self.index;
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Ledger;
-use crate::{Answer, Refusal, ResourceKind, ResourceName};
+use crate::{Answer, Refusal, ResourceName};
 
 /// What leaders have found in a database. The log stores the position of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,14 +37,7 @@ impl Ledger {
         if known.is_some_and(|known| known.used_confirmation != identity.used_confirmation) {
             self.confirm_losses(resource);
         }
-        self.forget_removed_databases();
+        self.forget_removed_resources();
         Ok(())
-    }
-
-    pub(super) fn forget_removed_databases(&mut self) {
-        let is_database =
-            |name: &ResourceName| ResourceKind::of(name, &self.settings).is_some_and(ResourceKind::is_database);
-        self.identities.retain(|name, _| is_database(name));
-        self.failovers.retain(self.index, is_database);
     }
 }

@@ -18,11 +18,13 @@ pub(crate) mod identities;
 mod key_bucket;
 pub(crate) mod keys;
 mod lists;
+pub(crate) mod losses;
 pub(crate) mod origins;
 mod outcomes;
 mod query;
 mod recorded;
 mod rules;
+pub(crate) mod services;
 pub(crate) mod sessions;
 mod settings;
 mod settling;
@@ -133,6 +135,8 @@ pub enum Change {
     ResendOutcome { branch: BranchId },
     /// A branch broke its promise. The protocol cannot repair this; operators have to know.
     PromiseBroken { branch: BranchId },
+    /// A service has lost a step of an undecided saga, and an admin has let it run again.
+    StepLost { step: BranchId },
     /// A branch acknowledged its outcome.
     Settled { branch: BranchId },
     /// The transaction has ended, and the leader can forget it.
@@ -270,7 +274,8 @@ impl Ledger {
             }
             Command::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),
             Command::RecordIdentity { resource, identity } => self.record_identity(resource, identity),
-            Command::RecordServer(record) => self.record_server(record),
+            Command::RecordServer(record) => self.record_server(record, None),
+            Command::RecordLoss(record) => self.apply_loss_record(record, changes),
             Command::Thaw(thaw) => self.apply_thaw(thaw, changes),
             // A repeat: the version of its entry is in force.
             Command::SetVersion { .. } => Ok(()),

@@ -214,7 +214,7 @@ impl Ledger {
         let horizon = self.has_forgotten_outcomes().then(|| self.horizon());
         self.settings = Arc::new(settings);
         self.settings_version = self.index;
-        self.forget_removed_databases();
+        self.forget_removed_resources();
         if let Some(horizon) = horizon {
             self.clocks.keep_horizon(horizon);
         }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Change, Ledger, OpenTransaction, Phase, Step};
 use crate::{
-    Answer, BranchId, BranchNumber, Fact, OperatorNote, Outcome, Reason, ReasonCode, Refusal, Resolution, Resolved,
-    SettledItem, Settlement, StepKind, Vote, Xid,
+    Answer, BranchId, BranchNumber, ClusterVersion, Fact, OperatorNote, Outcome, Reason, ReasonCode, Refusal,
+    Resolution, Resolved, SettledItem, Settlement, StepKind, Vote, Xid,
 };
 
 impl Ledger {
@@ -37,7 +37,8 @@ impl Ledger {
             return;
         };
         if transaction.unsettled().next().is_none() {
-            if transaction.has_heuristic() {
+            let is_repaired = || self.version >= ClusterVersion::V9 && self.is_repaired(xid);
+            if transaction.has_heuristic() && !is_repaired() {
                 self.keep_for_operator(xid, changes);
             } else {
                 self.end(xid, changes);

@@ -217,6 +217,7 @@ impl Ledger {
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordLoss(_)
             | Command::RecordServer(_)
             | Command::AdvanceRestore { .. }
             | Command::Thaw(_)

@@ -55,6 +55,9 @@ impl Coordinator {
     pub(crate) fn run_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(xid) else { return };
         let (Some(saga), Phase::Voting { .. }) = (&open.saga, &open.phase) else { return };
+        if ledger.has_lost_step(xid) {
+            return;
+        }
         let progress = self.progress.entry(xid).or_default();
         if progress.abort_proposed || progress.votes.values().any(|answer| answer.vote == Vote::Refused) {
             return;
@@ -115,6 +118,19 @@ impl Coordinator {
         if let Some((at, _)) = self.next_to_give_up(xid, open).filter(|(at, _)| timer.is_none_or(|timer| *at < timer)) {
             self.set_timer(xid, at);
         }
+    }
+
+    /// Calls a step again that its service has lost.
+    pub(crate) fn repeat_step(&mut self, now: LogTime, step: BranchId, ledger: &Ledger, effects: &mut Vec<Effect>) {
+        let progress = self.progress.entry(step.xid).or_default();
+        progress.votes.remove(&step.number);
+        if let Some(mut call) = progress.prepare_calls.remove(&step.number) {
+            call.cancel_retry(step, &mut self.timers);
+        }
+        // An abort must not take the step for one that was never called, and its own time limit begins anew.
+        progress.saga.knows_all_calls = false;
+        progress.saga.ready_since.insert(step.number, now);
+        self.run_steps(now, step.xid, ledger, effects);
     }
 
     /// The results of a saga's steps that this leader has, and the log has not.

@@ -172,6 +172,12 @@ impl Saga {
         self.outputs.get(&number).map(|(_, output)| output)
     }
 
+    /// When it was recorded that the step is done.
+    #[must_use]
+    pub fn done_at(&self, number: BranchNumber) -> Option<LogTime> {
+        self.outputs.get(&number).map(|(at, _)| *at)
+    }
+
     /// Whether people did or undid the step.
     #[must_use]
     pub fn is_by_hand(&self, number: BranchNumber) -> bool {

@@ -165,6 +165,7 @@ impl Prefetch {
                 (&branch.xid, None)
             }
             Command::Settled { items } => return items.iter().for_each(|item| self.add_xid(ledger, item.branch.xid)),
+            Command::RecordLoss(record) => return record.xids().into_iter().for_each(|xid| self.add_xid(ledger, xid)),
             Command::InitCluster { .. }
             | Command::OpenSession { .. }
             | Command::RecordClockOffset { .. }

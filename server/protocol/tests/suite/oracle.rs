@@ -164,6 +164,7 @@ impl Oracle {
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordLoss(_)
             | Command::RecordServer(_)
             | Command::RecordClockOffset { .. } => return,
             Command::Submit { .. } => panic!("this model has no sagas"),
@@ -203,6 +204,7 @@ impl Oracle {
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordLoss(_)
             | Command::RecordServer(_)
             | Command::RecordClockOffset { .. }
             | Command::CheckOrigins { .. }

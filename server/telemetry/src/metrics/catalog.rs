@@ -47,7 +47,7 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "database_lost_commits",
         &["resource"],
-        "Commits that are lost or unclear after a failover or restore, until an admin confirms",
+        "Transactions that a database or service has lost or may have lost, until they are repaired or confirmed",
     ),
     gauge("database_prepared_oldest_seconds", &["resource"], "How long the leader has seen the oldest branch prepared"),
     gauge("database_lock_wait_seconds", &["resource"], "The longest current wait for a lock, if this node leads"),

@@ -1,4 +1,4 @@
-//! The commits that databases have lost in a failover or restore.
+//! The transactions of which a database or a service has lost a part in a failover or restore.
 
 use maud::html;
 use serde::Deserialize;
@@ -27,6 +27,9 @@ pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> 
     let body = html! {
         h1 { "Lost commits" }
         @if losses.databases.is_empty() { p.notice { "No lost commits wait for an admin." } }
+        @for resource in &losses.unchecked {
+            p.notice { (resource) " does not reply or is being reviewed, so it may have lost more." }
+        }
         @for database in &losses.databases {
             p.notice.bad { (database) "." }
             @if !database.unclear_periods.is_empty() {
@@ -37,14 +40,15 @@ pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> 
             div.scroll tabindex="0" {
                 table.cards {
                     thead {
-                        tr { th { "Transaction" } th { "Key" } th { "Committed" } th { "Lost in" } th { "Unclear in" } th { "Kept in" } }
+                        tr { th { "Transaction" } th { "Key" } th { "Stage" } th { "Time" } th { "Lost in" } th { "Unclear in" } th { "Kept in" } }
                     }
                     tbody {
                         @for transaction in &losses.transactions {
                             tr {
                                 th scope="row" { (link(&transaction.xid)) }
                                 td data-label="Key" { (transaction.key.as_deref().unwrap_or_default()) }
-                                td.tight data-label="Committed" { (timestamp(transaction.decided_ms)) }
+                                td data-label="Stage" { (transaction.stage.name()) }
+                                td.tight data-label="Time" { (timestamp(transaction.decided_ms)) }
                                 td data-label="Lost in" { (resources(&transaction.lost)) }
                                 td data-label="Unclear in" { (resources(&transaction.unclear)) }
                                 td data-label="Kept in" { (resources(&transaction.kept)) }
@@ -58,7 +62,7 @@ pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> 
             p { a href={ "/losses?after=" (last.xid) } { "Next page" } }
         }
         p {
-            code { "verdict resource losses --output json" } " prints the whole list for a repair script. After the repair, run the "
+            code { "verdict resource repair -- PROGRAM" } " hands each transaction to your program. After a repair by hand, run the "
             code { "verdict resource confirm" } " that the overview shows."
         }
     };

@@ -7,14 +7,16 @@ use std::{collections::BTreeSet, time::Duration};
 use mysql_async::Conn;
 use tokio::time::Instant;
 use verdict_client::wire::millis;
-use verdict_types::ClusterId;
+use verdict_types::{ClusterId, LogTime, Xid};
 
 use super::Database;
 use crate::{
     NotAnswered,
     driver::mysql::finishing::with_timeout,
     mysql::{errors::unavailable, evidence::EvidenceTable, name::XaName},
-    xa::failovers::{CommittedBranch, Continuity, Failovers, ServerMark, Succession, Survival, Timing, another_server},
+    xa::failovers::{
+        CommittedBranch, Continuity, Failovers, OlderCopy, ServerMark, Succession, Survival, Timing, another_server,
+    },
 };
 
 const READ_NEWEST_EVERY: Duration = Duration::from_secs(10);
@@ -35,7 +37,8 @@ impl Database {
     pub(super) async fn record_sighting(&self, connection: &mut Conn, cluster: ClusterId, server: ServerMark) {
         let known = self.sighting.lock().clone().filter(|known| known.server.is_same_server(&server));
         let (mut newest_row, at) = (known.and_then(|known| known.newest_row), Instant::now());
-        if newest_row.as_ref().is_none_or(|(_, read_at)| at - *read_at >= READ_NEWEST_EVERY)
+        // An empty table may belong to a dump whose rows are about to follow.
+        if newest_row.as_ref().is_none_or(|(key, read_at)| key.is_empty() || at - *read_at >= READ_NEWEST_EVERY)
             && let Some(table) = EvidenceTable::of(connection)
             // After an error, the earlier row still proves earlier commits.
             && let Ok(newest) = table.newest(connection, cluster).await
@@ -58,6 +61,12 @@ fn newest_row(mark: &ServerMark) -> Option<(Vec<u8>, Duration)> {
     Some((hex::decode(key).ok()?, Duration::from_millis(age_ms.parse().ok()?)))
 }
 
+/// When the transaction of a mark's newest row began. A `gtrid` is the cluster's id and the xid.
+fn newest_birth(mark: &ServerMark) -> Option<LogTime> {
+    let (key, _) = newest_row(mark)?;
+    Some(Xid::from_slice(key.last_chunk::<16>()?).ok()?.begun_at())
+}
+
 #[tonic::async_trait]
 impl Failovers for Database {
     fn last_mark(&self) -> Option<ServerMark> {
@@ -74,15 +83,27 @@ impl Failovers for Database {
         true
     }
 
+    /// A dump creates the table, which changes the identity, and then fills it with rows from the past.
+    fn has_gone_back(&self, last: &ServerMark, found: &ServerMark, written_since: LogTime) -> bool {
+        let was_empty = newest_row(last).is_some_and(|(key, _)| key.is_empty());
+        was_empty && newest_birth(found).is_some_and(|birth| birth < written_since)
+    }
+
     async fn continuity(&self, succession: &Succession) -> Result<Continuity, NotAnswered> {
-        let Some((key, age)) = newest_row(&succession.former[1]) else { return Ok(Continuity::default()) };
+        let Succession { former: [_, former], former_since, present, .. } = succession;
+        let copy = newest_birth(present).map(|made_at| OlderCopy { made_at, stands_alone: true });
+        let Some((key, age)) = newest_row(former) else { return Ok(Continuity::default()) };
+        if self.has_gone_back(former, present, *former_since) {
+            return Ok(Continuity { copy, ..Continuity::default() });
+        }
         let has_row = async {
             let (mut connection, table) = self.connect_to(&succession.present).await?;
             let rows = table.rows_of(&mut connection, &[hex::encode(&key)]).await;
             Ok(!rows.map_err(|error| unavailable(UNREADABLE, error))?.is_empty())
         };
         let is_intact = key.is_empty() || with_timeout(has_row).await?;
-        Ok(Continuity { intact_before: is_intact.then_some(age), is_restart: is_intact })
+        let copy = copy.filter(|_| !is_intact);
+        Ok(Continuity { intact_before: is_intact.then_some(age), is_restart: is_intact, copy })
     }
 
     async fn examine(

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use tokio_postgres::{Client, SimpleQueryRow, error::SqlState};
+use verdict_types::LogTime;
 
 use super::{Database, query_rows, select_identity};
 use crate::{
@@ -11,7 +12,7 @@ use crate::{
     xa::{
         BranchName, XaOutcome,
         failovers::{
-            CommittedBranch, Continuity, Failovers, ServerMark, Succession, Survival, Timing, another_server,
+            CommittedBranch, Continuity, Failovers, Markers, ServerMark, Succession, Survival, Timing, another_server,
             fork::{Fork, Origin, Position, Recovery, Stage, Trace},
         },
     },
@@ -74,6 +75,7 @@ pub(super) fn read_position(row: &SimpleQueryRow) -> Option<(Position, u64)> {
         clock_ms: number(5)?,
         started_ms: number(6)?,
         recovery: Recovery::default(),
+        contents: None,
     };
     Some((position, number(3)?))
 }
@@ -149,6 +151,19 @@ impl Database {
         self.ask(|| "can't read which commits it has kept".to_owned(), read).await
     }
 
+    /// None if the marks are those of another kind of database.
+    async fn fork(&self, succession: &Succession) -> Result<Option<Fork>, NotAnswered> {
+        let fork = Fork::new(succession);
+        let Some(number) = fork.and_then(|fork| fork.aborted_number()) else { return Ok(fork) };
+        let is_reused = format!(
+            "SELECT WHERE CASE WHEN '{number}' < pg_snapshot_xmax(pg_current_snapshot()) \
+             THEN pg_xact_status('{number}') = 'committed' END"
+        );
+        let read = async |client: &super::Lease| unless_refused(query_rows(client, &is_reused).await);
+        let has_lost = !self.ask(|| "can't read which commits it has kept".to_owned(), read).await?.is_empty();
+        Ok(Fork::new(&Succession { has_lost, ..succession.clone() }))
+    }
+
     /// Whether a branch of an earlier timeline is proven to be committed.
     pub(super) async fn has_kept(&self, name: BranchName, evidence: Evidence) -> Result<bool, NotAnswered> {
         let Some(origin) = self.sightings.lock().origin(evidence) else { return Ok(false) };
@@ -175,8 +190,16 @@ impl Failovers for Database {
         false
     }
 
+    fn markers(&self) -> Option<&dyn Markers> {
+        Some(self)
+    }
+
+    fn has_gone_back(&self, last: &ServerMark, found: &ServerMark, written_since: LogTime) -> bool {
+        Position::has_gone_back(last, found, written_since)
+    }
+
     async fn continuity(&self, succession: &Succession) -> Result<Continuity, NotAnswered> {
-        Ok(Fork::new(succession).as_ref().map(Fork::continuity).unwrap_or_default())
+        Ok(self.fork(succession).await?.as_ref().map(Fork::continuity).unwrap_or_default())
     }
 
     async fn examine(
@@ -192,9 +215,9 @@ impl Failovers for Database {
         if !position.is_some_and(|position| position.to_mark().is_same_server(&succession.present)) {
             return Err(another_server());
         }
-        let fork = Fork::new(succession);
-        let judge = |((branch, origin), trace): ((&CommittedBranch, Option<Origin>), Trace)| match fork.zip(origin) {
-            Some((fork, origin)) => fork.judge(origin, branch.timing, trace),
+        let fork = self.fork(succession).await?;
+        let judge = |((branch, origin), trace): ((&CommittedBranch, Option<Origin>), Trace)| match fork {
+            Some(fork) => fork.examine(branch, origin, trace),
             None if branch.timing == Timing::After => None,
             None => Some(if trace.is_prepared { Survival::Kept } else { Survival::Unclear }),
         };

@@ -12,10 +12,17 @@
 //! - The agent has seen the former server past that number, at such a position.
 //! - Its commit time (`track_commit_timestamp`) is not after the last one that was replayed. This assumes that the present
 //!   server's clock is behind by less than the failover took.
+//!
+//! Where the log proves nothing, the [`Contents`] may.
+
+mod contents;
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use super::{Continuity, ServerMark, Succession, Survival, Timing};
+use verdict_types::LogTime;
+
+pub use self::contents::{Contents, Marker, MarkerKind, OidRange};
+use super::{CommittedBranch, Continuity, OlderCopy, ServerMark, Succession, Survival, Timing};
 use crate::xa::XaOutcome;
 
 /// Commit times are taken shortly before their records are written, and the clocks of two servers differ.
@@ -32,6 +39,8 @@ pub struct Position {
     pub next_number: u64,
     pub flushed: u64,
     pub recovery: Recovery,
+    /// Only the marks that a leader reads at cluster version 9 have them.
+    pub contents: Option<Contents>,
 }
 
 /// The replay of the log with which a server began.
@@ -48,22 +57,27 @@ pub struct Recovery {
 impl Position {
     #[must_use]
     pub fn to_mark(self) -> ServerMark {
-        let Self { system, timeline, started_ms, clock_ms, next_number, flushed, recovery } = self;
+        let Self { system, timeline, started_ms, clock_ms, next_number, flushed, recovery, contents } = self;
+        let contents = contents.and_then(|it| serde_json::to_string(&it).ok()).map(|json| format!(";{json}"));
         let [end, last_commit_ms] = [recovery.end, recovery.last_commit_ms].map(Option::unwrap_or_default);
         ServerMark {
             name: format!("{system}/{timeline}"),
             process: started_ms.to_string(),
             generation: timeline.into(),
             position: format!(
-                "{clock_ms} {next_number} {flushed} {end} {last_commit_ms} {}",
-                u8::from(recovery.is_plain_start)
+                "{clock_ms} {next_number} {flushed} {end} {last_commit_ms} {}{}",
+                u8::from(recovery.is_plain_start),
+                contents.unwrap_or_default()
             ),
         }
     }
 
-    fn from_mark(mark: &ServerMark) -> Option<Self> {
+    /// None for the mark of another kind of database.
+    #[must_use]
+    pub fn from_mark(mark: &ServerMark) -> Option<Self> {
         let (system, timeline) = mark.name.split_once('/')?;
-        let numbers: Option<Vec<u64>> = mark.position.split(' ').map(|number| number.parse().ok()).collect();
+        let (numbers, contents) = mark.position.split_once(';').unwrap_or((&mark.position, ""));
+        let numbers: Option<Vec<u64>> = numbers.split(' ').map(|number| number.parse().ok()).collect();
         let [clock_ms, next_number, flushed, end, last_commit_ms, is_plain_start] = numbers?.try_into().ok()?;
         let [end, last_commit_ms] = [end, last_commit_ms].map(|number| (number != 0).then_some(number));
         Some(Self {
@@ -74,7 +88,15 @@ impl Position {
             next_number,
             flushed,
             recovery: Recovery { end, last_commit_ms, is_plain_start: is_plain_start != 0 },
+            contents: serde_json::from_str(contents).ok(),
         })
+    }
+
+    /// As [`Failovers::has_gone_back`](super::Failovers::has_gone_back).
+    #[must_use]
+    pub fn has_gone_back(last: &ServerMark, found: &ServerMark, written_since: LogTime) -> bool {
+        let [last, found] = [last, found].map(|mark| Self::from_mark(mark)?.contents);
+        found.zip(last).is_some_and(|(found, last)| found.has_gone_back(&last, written_since))
     }
 }
 
@@ -128,12 +150,22 @@ enum Kind {
     Restart,
     /// A higher timeline.
     Promotion,
-    /// An older copy of the same timeline.
+    /// An older copy of the same timeline. It may have run elsewhere before, so its last recovery need not end at the fork.
     Rewind,
     /// Another promotion, which has taken the same number for its timeline.
     Sibling,
     /// A lower timeline, or another system.
     Unrelated,
+    /// A dump has been loaded, or the tables were dropped. The log and its numbers tell nothing about the data.
+    Load,
+}
+
+/// In whose data a branch was committed.
+#[derive(Clone, Copy, Debug)]
+enum Side {
+    Former,
+    Present,
+    Either,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -142,21 +174,37 @@ pub struct Fork {
     since: Position,
     former: Position,
     present: Position,
+    /// When the former server was last seen.
+    former_until: LogTime,
+    has_lost: bool,
 }
 
 impl Fork {
     /// None if the marks are those of another kind of database.
     #[must_use]
-    pub fn new(Succession { former: [since, former], present, .. }: &Succession) -> Option<Self> {
+    pub fn new(succession: &Succession) -> Option<Self> {
+        let Succession { former: [since, former], present, former_until, has_lost, .. } = succession;
         let [since, former, present] = [since, former, present].map(Position::from_mark);
-        Some(Self { since: since?, former: former?, present: present? })
+        Some(Self {
+            since: since?,
+            former: former?,
+            present: present?,
+            former_until: *former_until,
+            has_lost: *has_lost,
+        })
+    }
+
+    /// A number that the former server has rolled back. A server that shows it as committed is an older copy.
+    #[must_use]
+    pub fn aborted_number(&self) -> Option<u64> {
+        self.former.contents?.aborted_number.filter(|_| self.kind() == Kind::Restart)
     }
 
     /// For a branch of whose server nothing else is known.
     #[must_use]
     pub fn after(origin: Origin, present: Position) -> Self {
         let former = Position { system: origin.system, timeline: origin.timeline, ..Position::default() };
-        Self { since: former, former, present }
+        Self { since: former, former, present, former_until: LogTime::default(), has_lost: false }
     }
 
     fn kind(&self) -> Kind {
@@ -164,17 +212,46 @@ impl Fork {
         let has_run_beside = present.started_ms + CLOCK_SLACK_MS < former.clock_ms;
         // A machine may come back from a crash with a wrong clock.
         let is_promoted = present.recovery.end.is_some() && !present.recovery.is_plain_start;
-        if present.system != former.system || present.timeline < former.timeline {
+        let has_shorter_log = present.recovery.end.unwrap_or(present.flushed) < former.flushed;
+        if self.is_load() {
+            Kind::Load
+        } else if present.system != former.system || present.timeline < former.timeline {
             Kind::Unrelated
         } else if present.timeline > former.timeline {
             Kind::Promotion
         } else if present.recovery.last_commit_ms.is_some() || has_run_beside && is_promoted {
             Kind::Sibling
-        } else if present.recovery.end.unwrap_or(present.flushed) < former.flushed {
+        } else if has_shorter_log || self.has_lost || self.has_older_marker() {
             Kind::Rewind
         } else {
             Kind::Restart
         }
+    }
+
+    fn is_load(&self) -> bool {
+        let Self { former, present, .. } = self;
+        let Some((new, old)) = present.contents.zip(former.contents) else { return false };
+        // Without a restart, only a dump can bring a marker from the past.
+        let is_same_process = (present.timeline, present.started_ms) == (former.timeline, former.started_ms);
+        let has_past_marker = new.marker.is_some() && (old.marker.is_none() || new.is_older_than(&old));
+        present.system != former.system || is_same_process && has_past_marker || new.is_loaded_over(&old)
+    }
+
+    fn has_older_marker(&self) -> bool {
+        self.present.contents.zip(self.former.contents).is_some_and(|(new, old)| new.is_older_than(&old))
+    }
+
+    /// That of the present data, if it proves anything.
+    fn marker(&self) -> Option<Marker> {
+        let contents = self.present.contents?;
+        let marker = contents.marker?;
+        if !self.is_load() {
+            // Work may have followed the restore that has left an exact one.
+            return Some(marker).filter(|marker| marker.kind == MarkerKind::Plain);
+        }
+        let is_same_system = self.present.system == self.former.system;
+        let is_left = is_same_system && self.former.contents.is_some_and(|old| contents.has_left_marker_of(&old));
+        (!is_left).then_some(marker)
     }
 
     /// The end of the recovery, unless the present server may have replayed later transactions than those of the former.
@@ -185,8 +262,7 @@ impl Fork {
         match self.kind() {
             Kind::Promotion => end.filter(|_| !is_plain_start && (is_next || ends_in_former)),
             Kind::Sibling => end.filter(|_| ends_in_former || last_commit_ms.is_none()),
-            Kind::Rewind => end,
-            Kind::Restart | Kind::Unrelated => None,
+            Kind::Restart | Kind::Rewind | Kind::Unrelated | Kind::Load => None,
         }
     }
 
@@ -200,19 +276,84 @@ impl Fork {
 
     #[must_use]
     pub fn continuity(&self) -> Continuity {
+        let marked_at = self.marker().map(|marker| marker.at);
+        let by_marker = marked_at.map(|at| Duration::from_millis(self.former_until.since(at)));
+        let stands_alone = self.is_load();
+        let copied_at = marked_at.filter(|_| stands_alone || self.has_older_marker());
+        Continuity {
+            intact_before: [self.intact_by_log(), by_marker].into_iter().flatten().min(),
+            is_restart: self.kind() == Kind::Restart,
+            copy: copied_at.map(|made_at| OlderCopy { made_at, stands_alone }),
+        }
+    }
+
+    fn intact_by_log(&self) -> Option<Duration> {
         let is_restart = self.kind() == Kind::Restart;
         let fork = self.proven_fork();
         if is_restart || !self.may_bypass_former() && fork.is_some_and(|fork| fork >= self.former.flushed) {
-            return Continuity { intact_before: Some(Duration::ZERO), is_restart };
+            return Some(Duration::ZERO);
         }
         let replayed_until = fork.and(self.present.recovery.last_commit_ms);
         let intact_until =
             replayed_until.map(|at| if self.may_bypass_former() { at.min(self.since.clock_ms) } else { at });
         let before = |until: u64| Duration::from_millis((self.former.clock_ms + CLOCK_SLACK_MS).saturating_sub(until));
-        Continuity { intact_before: intact_until.map(before), is_restart }
+        intact_until.map(before)
     }
 
-    /// None for a branch that was prepared on the present server.
+    /// Uses the log and the marker. `origin` is None if the branch's vote has no evidence. Returns None for a branch that was
+    /// prepared on the present server.
+    #[must_use]
+    pub fn examine(&self, branch: &CommittedBranch, origin: Option<Origin>, trace: Trace) -> Option<Survival> {
+        let by_marker = self.marker().map_or(Survival::Unclear, |marker| marker.judge(branch));
+        if origin.is_none() && branch.timing == Timing::After {
+            return None;
+        }
+        let by_log = match origin {
+            Some(origin) if !self.is_load() => self.judge(origin, branch.timing, trace)?,
+            _ if trace.is_prepared => Survival::Kept,
+            _ => Survival::Unclear,
+        };
+        if by_log != Survival::Unclear {
+            return Some(by_log);
+        }
+        match self.side_of(branch.timing, origin) {
+            Side::Former => Some(by_marker),
+            Side::Present => None,
+            Side::Either => Some(by_marker.min(Survival::Unclear)),
+        }
+    }
+
+    fn side_of(&self, timing: Timing, origin: Option<Origin>) -> Side {
+        let Self { former, present, .. } = self;
+        let Some(origin) = origin else { return if timing == Timing::Before { Side::Former } else { Side::Either } };
+        if origin.system != present.system {
+            return Side::Former;
+        }
+        if present.system != former.system && self.is_load() {
+            return Side::Present;
+        }
+        match timing {
+            Timing::Before => Side::Former,
+            Timing::After if self.is_load() => Side::Present,
+            Timing::Between if self.is_load() => self.side_of_load(origin),
+            Timing::Between | Timing::After if origin.timeline != present.timeline => Side::Former,
+            Timing::Between | Timing::After if origin.stage.is_some() => Side::Former,
+            Timing::Between | Timing::After => Side::Either,
+        }
+    }
+
+    /// A dump that replaces the tables in their place is loaded after all work on the former ones.
+    fn side_of_load(&self, origin: Origin) -> Side {
+        let [former, present] = [self.former, self.present].map(|it| it.contents.map(|contents| contents.database));
+        let is_in_place = former == present && origin.timeline == self.present.timeline;
+        match self.marker().filter(|_| is_in_place) {
+            Some(marker) if origin.number > marker.written_by => Side::Present,
+            Some(_) => Side::Former,
+            None => Side::Either,
+        }
+    }
+
+    /// Uses only the log. None for a branch that was prepared on the present server.
     #[must_use]
     pub fn judge(&self, origin: Origin, timing: Timing, trace: Trace) -> Option<Survival> {
         let (kind, present) = (self.kind(), self.present);

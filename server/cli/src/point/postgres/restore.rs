@@ -7,6 +7,8 @@ use std::{
 };
 
 use verdict_connect::postgres::Connector;
+use verdict_participant::postgres;
+use verdict_protocol::LogTime;
 
 use super::{CONNECTION_OPTIONS, Session, client_command, major_version, microseconds, number, refuse_pooler};
 use crate::point::{
@@ -14,6 +16,7 @@ use crate::point::{
     error::{Context as _, Result, failed, invalid},
     manifest::{Entry, Manifest, Product, RestorePoint},
     programs::{self, Running},
+    report,
     restore::{Branches, Work},
 };
 
@@ -23,6 +26,7 @@ const AFTER_POINT_US: i64 = 30_000_000;
 pub(in crate::point) async fn plan_load<'a>(
     database: &'a Database,
     connector: &Connector,
+    point: &Manifest,
     dump: PathBuf,
 ) -> Result<Work<'a>> {
     database.refuse_options(&[&CONNECTION_OPTIONS[..], &["--create", "-C"]].concat())?;
@@ -46,9 +50,19 @@ pub(in crate::point) async fn plan_load<'a>(
     };
     let mut command = client_command(&program, connector)?;
     command.args(&database.options).args(options).arg(dump);
-    Ok(Box::pin(
-        async move { Running::start(&mut command)?.finish(&database.name).await.map(|()| Branches::default()) },
-    ))
+    let agent = postgres::Database::with_connector(database.name.clone(), connector.clone(), 1).map_err(invalid)?;
+    let (cluster, time) = (point.cluster_id()?, LogTime::from_millis(point.time_ms));
+    Ok(Box::pin(async move {
+        Running::start(&mut command)?.finish(&database.name).await?;
+        // The marker in the dump is up to a second older than the point, and would leave the commits of that time unclear.
+        if !agent.record_point(cluster, time).await.context("cannot record the point's time")? {
+            report(&format!(
+                "{}: this role may not write verdict_cluster.marker, so some commits will be unclear",
+                database.name
+            ));
+        }
+        Ok(Branches::default())
+    }))
 }
 
 /// Whether it has the format directory, custom or tar.

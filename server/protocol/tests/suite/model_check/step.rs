@@ -267,6 +267,7 @@ pub fn describe(command: &Command) -> String {
         Command::Resolve { resolution, .. } => format!("Resolve {resolution:?}"),
         Command::AbortAbandoned { .. }
         | Command::RecordIdentity { .. }
+        | Command::RecordLoss(_)
         | Command::RecordServer(_)
         | Command::AdvanceRestore { .. }
         | Command::Thaw(_)

@@ -6,8 +6,10 @@
 //!                                                              └─ otherwise ─▶ record the losses, and wait for an admin
 //! ```
 //!
-//! A restart counts as another server, because it may be an older copy. All progress is in the ledger, so the next leader goes on.
+//! A restart counts as another server, because it may be an older copy. So does a server into which a dump was loaded. All
+//! progress is in the ledger, so the next leader goes on.
 
+mod marking;
 mod precautions;
 mod review;
 
@@ -18,14 +20,20 @@ use tokio::{sync::Notify, time::Instant};
 use tracing::{error, info, warn};
 use verdict_participant::xa::failovers::Failovers;
 use verdict_protocol::{
-    BranchId, ClusterId, Command, KnownIdentity, KnownServer, Ledger, LogTime, LostCommit, ServerChange, ServerRecord,
+    BranchId, ClusterId, Command, KnownIdentity, KnownServer, Ledger, LogTime, LossRecord, ServerChange, ServerRecord,
     Sighting, State, Survival, Tenure, UnclearPeriod, Xid, known_identity, known_server, losses,
 };
 
 pub(crate) use self::precautions::{must_wait, recall};
-use self::review::{Findings, Review};
+use self::{
+    marking::Marking,
+    review::{Findings, Review},
+};
 use super::Database;
-use crate::participants::inquirer::LocalInquirer;
+use crate::participants::{
+    findings::{COMMITS_IN_AN_ENTRY, describe},
+    inquirer::LocalInquirer,
+};
 
 /// How often the server's position is logged, for a leader that has not seen that server.
 const RECORD_EVERY_MS: u64 = 60_000;
@@ -39,7 +47,6 @@ const OVERLAP_MS: u64 = 3_000;
 /// The number of errors in a row after which the commits that could not be reviewed are unclear.
 const MAX_FAILURES: u32 = 5;
 const MAX_FORMER_NAMES: usize = 16;
-const COMMITS_IN_AN_ENTRY: usize = 1_000;
 
 /// The result of a sweep that has read its database.
 #[derive(Clone, Debug)]
@@ -66,11 +73,16 @@ impl Sights {
 /// Never returns, if the database's driver can tell its servers apart.
 pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>) {
     let Some(failovers) = database.agent.database().failovers() else { return };
-    let progress = Progress::default();
-    let mut follower = Follower { database: &database, inquirer: &inquirer, failovers, last: None, progress };
+    let (progress, marking) = Default::default();
+    let mut follower = Follower { database: &database, inquirer: &inquirer, failovers, last: None, progress, marking };
     loop {
-        database.sights.added.notified().await;
-        let sight = database.sights.latest.lock().take();
+        // A copy of the disk is noticed only if the marker has moved since. So the first commit does not wait for a sweep.
+        let is_swept = tokio::select! {
+            biased;
+            () = database.sights.added.notified() => true,
+            () = inquirer.group.database_resumed.notified(), if follower.markers().is_some() => false,
+        };
+        let sight = database.sights.latest.lock().clone().filter(|_| is_swept || inquirer.group.leads());
         let cluster = inquirer.group.read(|ledger, _| ledger.cluster());
         if let Some((sight, cluster)) = sight.zip(cluster).filter(|_| database.is_in_use(&inquirer.group)) {
             follower.follow(cluster, sight).await;
@@ -85,6 +97,7 @@ struct Follower<'a> {
     /// The latest sighting of the recorded server. The ledger's may be a minute old.
     last: Option<Sighting>,
     progress: Progress,
+    marking: Marking,
 }
 
 /// That of this node's reviews.
@@ -115,31 +128,37 @@ impl Follower<'_> {
         group.propose_alone(replica, Command::RecordServer(Box::new(record))).await == Some(Ok(()))
     }
 
+    async fn propose_loss(&self, record: LossRecord) -> bool {
+        let LocalInquirer { group, replica, .. } = self.inquirer;
+        group.propose_alone(replica, Command::RecordLoss(Box::new(record))).await == Some(Ok(()))
+    }
+
     async fn follow(&mut self, cluster: ClusterId, sight: Sight) {
         let (known, Some(identity)) = self.read() else { return };
         let Some(mut known) = known else { return self.record_first(sight.sighting, &identity).await };
-        if sight.sighting.at < known.present.last.at {
+        let recorded = known.present.last.clone();
+        let is_recorded = |sighting: &Sighting| sighting.mark.is_same_server(&recorded.mark);
+        if let Some(last) = self.last.clone().filter(|last| is_recorded(last) && last.at > recorded.at) {
+            known.present.last = last;
+        }
+        let Some(sighting) = self.with_contents(cluster, &known, sight.sighting).await else { return };
+        if sighting.at < recorded.at {
             // It is from an earlier term.
             return;
         }
-        let recorded_at = known.present.last.at;
-        let is_recorded = |sighting: &Sighting| sighting.mark.is_same_server(&known.present.last.mark);
-        let is_present = is_recorded(&sight.sighting);
-        if is_present {
-            self.last = Some(sight.sighting.clone());
-        }
-        if let Some(last) = self.last.clone().filter(|last| is_recorded(last) && last.at > recorded_at) {
-            known.present.last = last;
-        }
-        if !is_present {
+        let sight = Sight { sighting, ..sight };
+        if !is_recorded(&sight.sighting) || self.has_gone_back(&known, &sight.sighting) {
             return self.record_change(cluster, &known, &identity, sight).await;
         }
+        known.present.last = sight.sighting.clone();
+        self.last = Some(sight.sighting.clone());
         if known.change.as_ref().is_some_and(|change| change.watched_until.is_some()) {
             self.review(cluster, known).await;
-        } else if known.present.last.at.since(recorded_at) >= RECORD_EVERY_MS {
+        } else if known.present.last.at.since(recorded.at) >= RECORD_EVERY_MS {
             self.propose(self.new_record(&known)).await;
         }
         self.confirm_if_whole(&sight).await;
+        self.advance_marker(cluster, sight.sighting).await;
     }
 
     async fn record_first(&self, sighting: Sighting, identity: &KnownIdentity) {
@@ -181,7 +200,9 @@ impl Follower<'_> {
         }
         server.change = Some(change);
         if self.propose(record).await {
-            info!(resource = %self.database.name, server = name, "the database has restarted or moved, reviewing its commits");
+            self.marking = Marking::default();
+            let resource = &self.database.name;
+            info!(%resource, server = name, "the database has restarted, moved or been restored, reviewing its commits");
         }
     }
 
@@ -244,16 +265,22 @@ impl Follower<'_> {
         let name = &self.database.name;
         let Some(mut identity) = self.read().1 else { return false };
         let is_first = known.change.as_ref().is_some_and(|change| change.reviewed_at.is_none());
-        let loss = describe(&findings).map(|loss| format!("found that {name} has {loss}"));
+        let loss = describe(findings.commits.values(), &findings.periods);
+        let loss = loss.map(|loss| format!("found that {name} has {loss}"));
         let is_whole_copy = is_first && !findings.is_restart && !identity.is_doubted;
         let whole = is_whole_copy.then(|| format!("found that {name} is on another server, which has all commits"));
         let mut commits: Vec<_> = findings.commits.into_iter().collect();
+        let mut replaced_at = findings.replaced_at;
+        let mut propose = async |record| match replaced_at.take() {
+            Some(made_at) => self.propose_loss(LossRecord::OlderCopy { record, made_at }).await,
+            None => self.propose(record).await,
+        };
         while commits.len() > COMMITS_IN_AN_ENTRY {
             identity = with_doubt(&identity, true);
             let mut record = ServerRecord { identity: Some(identity.clone()), ..self.new_record(&known) };
             record.commits = commits.split_off(commits.len() - COMMITS_IN_AN_ENTRY);
             known.number += 1;
-            if !self.propose(record).await {
+            if !propose(record).await {
                 return false;
             }
         }
@@ -261,7 +288,7 @@ impl Follower<'_> {
         let identity = loss.is_some().then(|| with_doubt(&identity, true));
         let (periods, action) = (findings.periods, loss.clone().or(whole));
         let record = ServerRecord { identity, commits, periods, found_again, action, ..self.new_record(&known) };
-        let is_recorded = self.propose(record).await;
+        let is_recorded = propose(record).await;
         if let Some(loss) = loss.filter(|_| is_recorded) {
             error!(resource = %name, "{loss}: see `verdict resource losses {name}`");
         }
@@ -281,7 +308,13 @@ impl Follower<'_> {
         if !identity.is_doubted || !is_reviewed || !is_found || self.inquirer.group.read(needs_admin) {
             return;
         }
-        let action = format!("confirmed the identity {} of {name}, which has all commits", identity.found);
+        let has_repairs = |ledger: &Ledger, _: &_| {
+            let mut listed = losses(ledger).get(name).into_iter().flat_map(|losses| losses.commits.values());
+            listed.any(|listed| listed.confirmed_at >= Some(known.present.first.at))
+        };
+        let why =
+            if self.inquirer.group.read(has_repairs) { "whose losses are repaired" } else { "which has all commits" };
+        let action = format!("confirmed the identity {} of {name}, {why}", identity.found);
         let identity = Some(with_doubt(&identity, false));
         if self.propose(ServerRecord { identity, action: Some(action.clone()), ..self.new_record(&known) }).await {
             info!(resource = %name, "{action}");
@@ -291,12 +324,4 @@ impl Follower<'_> {
 
 fn with_doubt(identity: &KnownIdentity, is_doubted: bool) -> KnownIdentity {
     KnownIdentity { number: identity.number + 1, is_doubted, ..identity.clone() }
-}
-
-/// None if nothing was found.
-fn describe(Findings { commits, periods, .. }: &Findings) -> Option<String> {
-    let lost = commits.values().map(LostCommit::survival).filter(|it| *it == Survival::Lost).count();
-    let more = if periods.is_empty() { "" } else { ", and others that cannot be listed" };
-    (!commits.is_empty() || !periods.is_empty())
-        .then(|| format!("lost or unclear commits: {lost} lost, {} unclear{more}", commits.len() - lost))
 }

@@ -43,7 +43,7 @@ pub(crate) async fn recall(
     let found = history.find_named(since, xid.as_bytes().to_vec(), Box::new(move |ended, _| ended.xid == xid)).await?;
     Ok(found.map(|(ended, details)| {
         let branches = Commit::of_ended(ended, &details).map(|commit| commit.branches).unwrap_or_default();
-        let has_promised = branches.iter().any(|(its, at, _)| at == resource && [number, 0].contains(its));
+        let has_promised = branches.iter().any(|it| it.resource == *resource && [number, 0].contains(&it.number));
         if has_promised { Outcome::Committed } else { Outcome::Aborted }
     }))
 }

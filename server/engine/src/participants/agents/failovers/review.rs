@@ -9,19 +9,21 @@ use tokio::task::yield_now;
 use verdict_client::{HistoryQuery, with_causes};
 use verdict_participant::xa::{
     BranchName,
-    failovers::{CommittedBranch, Failovers, Succession, Timing},
+    failovers::{CommittedBranch, Failovers, OlderCopy, Succession, Timing},
 };
 use verdict_protocol::{
-    BranchId, ClusterId, KnownServer, LogTime, Losses, LostCommit, Outcome, ResourceName, ServerChange, Survival,
-    UnclearPeriod, Xid, losses,
+    BranchId, BranchNumber, ClusterId, ClusterVersion, KnownServer, LogTime, Losses, LostCommit, Outcome, ResourceName,
+    ServerChange, Survival, UnclearPeriod, Xid, losses,
 };
 
-use crate::{History, commit_details::Commit, group::Group, millis};
+use crate::{
+    History,
+    commit_details::{Commit, CommitBranch},
+    group::Group,
+    millis,
+    participants::findings::{MAX_LISTED, PAGE, undone_repairs},
+};
 
-/// Transactions that are read and examined at a time.
-const PAGE: u32 = 500;
-/// The most commits that are listed for one database. The ledger keeps them in memory.
-const MAX_LISTED: usize = 100_000;
 /// A client's clock may be ahead, so its transaction may have begun this much earlier than its xid says.
 const BEGIN_SLACK_MS: u64 = 5_000;
 /// How far the review looks for losses in the time that the driver takes for intact.
@@ -39,6 +41,8 @@ pub(super) struct Findings {
     pub(super) has_stayed: bool,
     /// Whether a commit is kept that was made on the former server.
     pub(super) has_followed: bool,
+    /// The time of the copy, if these findings replace those about the servers that came after it.
+    pub(super) replaced_at: Option<LogTime>,
 }
 
 pub(super) struct Review<'a> {
@@ -55,6 +59,9 @@ pub(super) struct Review<'a> {
     intact_until: Option<LogTime>,
     /// When the latest of the commits ended that were all unclear since.
     unclear_until: Option<LogTime>,
+    /// When the latest commit of the former server was decided that is kept.
+    last_kept: Option<LogTime>,
+    copy: Option<OlderCopy>,
 }
 
 impl<'a> Review<'a> {
@@ -70,12 +77,21 @@ impl<'a> Review<'a> {
             failovers,
             server,
             change,
-            succession: Succession { cluster, former, present: server.present.first.mark.clone() },
+            succession: Succession {
+                cluster,
+                former,
+                former_since: change.former.first.at,
+                former_until: change.former.last.at,
+                present: server.present.first.mark.clone(),
+                has_lost: false,
+            },
             listed: group.read(|ledger, _| losses(ledger).get(resource).cloned()).unwrap_or_default(),
             findings: Findings::default(),
             kept_until: None,
             intact_until: None,
             unclear_until: None,
+            last_kept: None,
+            copy: None,
         }
     }
 
@@ -87,16 +103,51 @@ impl<'a> Review<'a> {
         since: Option<LogTime>,
     ) -> (Findings, Option<String>) {
         self.kept_until = since;
-        let error = self.read_all(group, history).await.err();
+        let mut error = self.read_all(group, history).await.err();
+        if self.findings.is_restart && self.findings.commits.values().any(|it| it.survival() == Survival::Lost) {
+            // The other commits were only presumed kept, as after a restart.
+            self.succession.has_lost = true;
+            (self.kept_until, self.unclear_until, self.last_kept) = (since, None, None);
+            self.findings = Findings::default();
+            error = self.read_all(group, history).await.err();
+        }
         if let Some(error) = &error {
             self.add_period(self.complete_until(), group.now(), error);
         }
-        let mut findings = self.findings;
-        findings.is_restart &= findings.commits.values().all(|commit| commit.survival() != Survival::Lost);
-        if findings.is_restart {
-            (findings.commits, findings.periods) = Default::default();
+        self.findings.is_restart &= self.findings.commits.values().all(|commit| commit.survival() != Survival::Lost);
+        if self.findings.is_restart {
+            (self.findings.commits, self.findings.periods) = Default::default();
+        } else if since.is_none() && group.version() >= ClusterVersion::V9 {
+            self.revise_listed(group);
         }
-        (findings, error)
+        (self.findings, error)
+    }
+
+    /// A server that has gone back may lack repairs, and may have commits again that its predecessors had lost.
+    fn revise_listed(&mut self, group: &Group) {
+        let Findings { commits, periods, .. } = &mut self.findings;
+        if self.copy.is_none() && commits.is_empty() && periods.is_empty() {
+            return;
+        }
+        let copied_at = self.copy.map(|copy| copy.made_at);
+        let all = group.read(|ledger, _| losses(ledger).clone());
+        for (xid, listed) in undone_repairs(&all, self.resource, copied_at.max(self.last_kept)) {
+            commits.entry(xid).or_insert(listed.commit);
+        }
+        for (xid, listed) in self.listed.commits.iter().filter(|(_, listed)| listed.confirmed_at.is_none()) {
+            if copied_at.is_some_and(|at| at <= listed.last_seen_at) {
+                let mut commit = listed.commit.clone();
+                commit.branches.iter_mut().for_each(|(.., survival)| *survival = Survival::Unclear.min(*survival));
+                commits.insert(*xid, commit);
+            }
+        }
+    }
+
+    /// What was listed about the servers after this copy is examined again.
+    fn forget_listed_since(&mut self, copied_at: LogTime) {
+        let listed = &mut Arc::make_mut(&mut self.listed).commits;
+        listed.retain(|_, listed| listed.last_seen_at < copied_at || listed.confirmed_at.is_some());
+        self.findings.replaced_at = Some(copied_at);
     }
 
     async fn read_all(&mut self, group: &Group, history: Option<&dyn History>) -> Result<(), String> {
@@ -107,6 +158,10 @@ impl<'a> Review<'a> {
             let present = &self.server.present.first;
             self.findings.is_restart = continuity.is_restart && former.identity == present.identity;
             self.findings.has_stayed = continuity.is_restart && former.mark.name == present.mark.name;
+            self.copy = continuity.copy.filter(|_| group.version() >= ClusterVersion::V9);
+            if let Some(copy) = self.copy.filter(|copy| copy.stands_alone) {
+                self.forget_listed_since(copy.made_at);
+            }
         }
         // In this order, a transaction that ends meanwhile is not missed.
         self.read_open(group).await?;
@@ -124,7 +179,8 @@ impl<'a> Review<'a> {
         loop {
             let (commits, last) = group.read(|ledger, _| {
                 let page: Vec<_> = ledger.open_after(after).take(PAGE as usize).collect();
-                let commits: Vec<_> = page.iter().filter_map(|(xid, open)| Commit::of_open(*xid, open)).collect();
+                let commits: Vec<_> =
+                    page.iter().filter_map(|(xid, open)| Commit::of_open(*xid, open, ledger)).collect();
                 (commits, page.last().map(|(xid, _)| *xid))
             });
             if last.is_none() {
@@ -151,7 +207,7 @@ impl<'a> Review<'a> {
             let oldest = query.before.map_or(self.change.former.last.at, |(at, _)| at);
             let is_hopeless = self.unclear_until.is_some_and(|until| until.since(oldest) > MAX_UNCLEAR_MS);
             if !page.more && self.read_until() >= query.since {
-                break self.complete_until().is_none().then_some((oldest, "the server does not show which it has"));
+                break None;
             } else if self.listed.commits.len() + self.findings.commits.len() >= MAX_LISTED {
                 break Some((oldest, "there are too many to list"));
             } else if is_hopeless {
@@ -196,13 +252,22 @@ impl<'a> Review<'a> {
     fn branches_of(&self, commit: &Commit) -> Vec<CommittedBranch> {
         let timing = self.timing(commit);
         let is_new = |name: String| timing == Timing::After && !self.server.former_names.contains(&name);
-        let own = commit.branches.iter().filter(|(_, resource, evidence)| {
-            resource == self.resource && !self.failovers.server_of(evidence).is_some_and(is_new)
+        let own = commit.branches.iter().filter(|branch| {
+            branch.resource == *self.resource && !self.failovers.server_of(&branch.evidence).is_some_and(is_new)
         });
-        let name =
-            |number| BranchName { cluster: self.succession.cluster, branch: BranchId { xid: commit.xid, number } };
-        own.map(|(number, _, evidence)| CommittedBranch { name: name(*number), evidence: evidence.clone(), timing })
-            .collect()
+        let asked = |branch: &CommitBranch| CommittedBranch {
+            name: self.name_of(commit.xid, branch.number),
+            evidence: branch.evidence.clone(),
+            timing,
+            decided_at: commit.decided_at,
+            ended_at: commit.ended_at,
+            marker_before: branch.marker_before,
+        };
+        own.map(asked).collect()
+    }
+
+    fn name_of(&self, xid: Xid, number: BranchNumber) -> BranchName {
+        BranchName { cluster: self.succession.cluster, branch: BranchId { xid, number } }
     }
 
     async fn examine(&mut self, mut commits: Vec<Commit>) -> Result<(), String> {
@@ -216,13 +281,14 @@ impl<'a> Review<'a> {
             branches.iter().zip(found).filter_map(|(branch, found)| Some((branch.name.branch, found?))).collect();
         let own = self.resource;
         for commit in commits {
-            let survival_of = |number: u32, resource: &ResourceName| {
-                found.get(&BranchId { xid: commit.xid, number }).copied().filter(|_| resource == own)
+            let survival_of = |branch: &CommitBranch| {
+                let id = BranchId { xid: commit.xid, number: branch.number };
+                found.get(&id).copied().filter(|_| branch.resource == *own)
             };
-            let worst = commit.branches.iter().filter_map(|(number, resource, _)| survival_of(*number, resource)).max();
+            let worst = commit.branches.iter().filter_map(survival_of).max();
             if worst.is_some_and(|worst| self.weigh(&commit, worst)) {
-                let branches = commit.branches.iter().map(|(number, resource, _)| {
-                    (*number, resource.clone(), survival_of(*number, resource).unwrap_or(Survival::Kept))
+                let branches = commit.branches.iter().map(|branch| {
+                    (branch.number, branch.resource.clone(), survival_of(branch).unwrap_or(Survival::Kept))
                 });
                 let lost =
                     LostCommit { key: commit.key.clone(), decided_at: commit.decided_at, branches: branches.collect() };
@@ -240,6 +306,7 @@ impl<'a> Review<'a> {
             Survival::Kept if self.timing(commit) == Timing::Before => {
                 let began_at = commit.xid.begun_at().min(commit.decided_at);
                 self.kept_until = self.kept_until.max(Some(began_at.minus(BEGIN_SLACK_MS)));
+                self.last_kept = self.last_kept.max(Some(commit.decided_at));
                 self.findings.has_followed |= commit.decided_at > self.change.former.first.at;
                 self.unclear_until = None;
                 false
@@ -262,16 +329,20 @@ impl<'a> Review<'a> {
 
     /// The listed commits that the database has after all, as when the rest of a dump has been loaded.
     pub(super) async fn find_again(&self) -> Vec<Xid> {
-        let listed = self.listed.commits.iter().filter(|(_, (_, confirmed_at))| confirmed_at.is_none());
-        let listed: Vec<(&Xid, &LostCommit)> = listed.map(|(xid, (commit, _))| (xid, commit)).collect();
+        let listed = self.listed.commits.iter().filter(|(_, listed)| listed.confirmed_at.is_none());
+        let listed: Vec<(&Xid, &LostCommit)> = listed.map(|(xid, listed)| (xid, &listed.commit)).collect();
         let mut found = Vec::new();
         for page in listed.chunks(PAGE as usize).filter(|_| self.failovers.records_names()) {
             let branches_of = |(xid, commit): &(&Xid, &LostCommit)| {
                 let missing = commit.branches.iter().filter(|(.., survival)| *survival != Survival::Kept);
-                let name =
-                    |number| BranchName { cluster: self.succession.cluster, branch: BranchId { xid: **xid, number } };
-                let branch =
-                    |number| CommittedBranch { name: name(number), evidence: "".into(), timing: Timing::Before };
+                let branch = |number| CommittedBranch {
+                    name: self.name_of(**xid, number),
+                    evidence: "".into(),
+                    timing: Timing::Before,
+                    decided_at: commit.decided_at,
+                    ended_at: None,
+                    marker_before: None,
+                };
                 missing.map(|(number, ..)| branch(*number)).collect::<Vec<_>>()
             };
             let branches: Vec<CommittedBranch> = page.iter().flat_map(branches_of).collect();
