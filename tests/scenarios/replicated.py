@@ -3,8 +3,10 @@
 import contextlib
 import itertools
 import os
+import shutil
 import signal
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
@@ -12,7 +14,8 @@ import psycopg
 import pymysql
 from fixtures import LIMIT
 from proxy import Proxy
-from servers import Server, wait_for
+from restartable import Restartable
+from servers import ROOT, wait_for
 
 TABLE = "CREATE TABLE moved (id varchar(40) PRIMARY KEY)"
 
@@ -25,7 +28,7 @@ class Replicated:
         self.url = self.url_of(self.address)
 
     def start(self, *arguments):
-        self.stack.callback((server := Server(*arguments)).stop)
+        self.stack.callback((server := Restartable(*arguments)).stop)
         return server
 
     def sql(self, server, *statements):
@@ -43,15 +46,38 @@ class Replicated:
         self.primary = server
         self.address.move_to(server.port)
 
+    @contextlib.contextmanager
+    def down(self, server, is_clean=True):
+        with server.down(is_clean):
+            yield
+
+        def answers():
+            with contextlib.suppress(psycopg.OperationalError, pymysql.OperationalError):
+                return self.sql(server, "SELECT 1")
+
+        wait_for("the server answers", answers, LIMIT)
+
+    def restart(self, server, is_clean=True):
+        with self.down(server, is_clean):
+            pass
+
 
 class Postgres(Replicated):
+    product = "postgres"
+
+    def start_empty(self):
+        return self.start(self.product)
+
     def start_primary(self):
-        server = self.start("postgres")
+        server = self.start_empty()
         self.sql(server, TABLE, "CREATE TABLE other (id int)")
         return server
 
     def url_of(self, server):
         return f"postgres://postgres@127.0.0.1:{server.port}/postgres"
+
+    def admin_url_of(self, server):
+        return self.url_of(server)
 
     def connect(self, server, is_admin=False):
         return psycopg.connect(self.url_of(server), autocommit=is_admin)
@@ -102,6 +128,41 @@ class Postgres(Replicated):
         command = [*program, f"--dbname={self.url_of(self.primary)}"]
         return subprocess.run(command, input=input, stdout=subprocess.PIPE, check=True).stdout
 
+    def client_command(self):
+        """It runs the statement that follows it, and prints only the values. Debian's wrapper of psql starts slowly."""
+        ((programs,),) = self.sql(self.primary, "SELECT setting FROM pg_config WHERE name = 'BINDIR'")
+        return [f"{programs}/psql", "-XAtq", self.url_of(self.primary), "-c"]
+
+    def dump(self):
+        return self.run("pg_dump", "--format=custom")
+
+    def load(self, server, dump, replaces=False):
+        command = ["pg_restore", *["--clean"] * replaces, f"--dbname={self.url_of(server)}"]
+        subprocess.run(command, input=dump, check=True, timeout=LIMIT)
+
+    def recreate_database(self):
+        with psycopg.connect(self.url_of(self.primary), dbname="template1", autocommit=True) as db:
+            db.execute("DROP DATABASE postgres (FORCE)")
+            db.execute("CREATE DATABASE postgres")
+
+    def copy_disk(self):
+        """A standby that receives nothing more has the files of a base backup."""
+        self.cut_off(copy := self.start_replica())
+        return copy
+
+    def restore_disk(self, copy, writes_past=False):
+        """With `writes_past`, the copy first uses the lost numbers and log positions again, at another port."""
+        ((position,),) = self.sql(self.primary, "SELECT pg_current_wal_lsn() + 1000000")
+        self.primary.stop()
+        with self.down(copy, is_clean=False):
+            (copy.data / "standby.signal").unlink()
+        if writes_past:
+            self.sql(copy, *["INSERT INTO other VALUES (1)"] * 300)
+            while self.sql(copy, f"SELECT 1 WHERE pg_current_wal_lsn() < '{position}'"):
+                self.sql(copy, "SELECT pg_switch_wal()", "INSERT INTO other VALUES (1)")
+            self.restart(copy)
+        self.lead_to(copy)
+
     def folder_of(self, server):
         return Path(self.sql(server, "SHOW data_directory")[0][0])
 
@@ -137,11 +198,12 @@ class MariaDb(Replicated):
     )
     wait = "SELECT MASTER_POS_WAIT('{}', {}, 60)"
     settings = ("log-bin=log", "log-slave-updates", "sync-binlog=1")
+    client_program, dump_program = "mariadb", "mariadb-dump"
 
     def start_server(self):
         return self.start(self.product, *self.settings, f"server-id={next(self.numbers)}")
 
-    def start_primary(self):
+    def start_empty(self):
         server = self.start_server()
         # Unlike root, this user cannot write to a server that is read-only.
         user = [
@@ -150,7 +212,11 @@ class MariaDb(Replicated):
             "GRANT PROCESS ON *.* TO app",
             *self.grants(),
         ]
-        self.sql(server, "CREATE DATABASE bank", "USE bank", TABLE, *user)
+        self.sql(server, "CREATE DATABASE bank", *user)
+        return server
+
+    def start_primary(self):
+        self.sql(server := self.start_empty(), "USE bank", TABLE)
         return server
 
     def grants(self):
@@ -158,6 +224,9 @@ class MariaDb(Replicated):
 
     def url_of(self, server):
         return f"mysql://app@127.0.0.1:{server.port}/bank"
+
+    def admin_url_of(self, server):
+        return f"{server.url}bank"
 
     def connect(self, server, is_admin=False):
         login = {"user": "root", "autocommit": True} if is_admin else {"user": "app", "database": "bank"}
@@ -172,6 +241,41 @@ class MariaDb(Replicated):
         self.replicate(replica, self.sql(self.primary, "SHOW BINARY LOGS")[0][0], 4)
         self.catch_up(replica)
         return replica
+
+    def seed_replica(self, server):
+        """Starts from a dump, because a log cannot always be replayed across a crash. Nothing may write meanwhile."""
+        position = self.sql(self.primary, self.status)[0]
+        self.load(server, self.dump())
+        self.replicate(server, *position)
+
+    def command_of(self, program, server):
+        return [program, "--no-defaults", "--host=127.0.0.1", f"--port={server.port}", "--user=root", "bank"]
+
+    def client_command(self):
+        return [*self.command_of(self.client_program, self.primary), "--skip-column-names", "--execute"]
+
+    def dump(self):
+        command = [*self.command_of(self.dump_program, self.primary), "--single-transaction"]
+        return subprocess.check_output(command, timeout=LIMIT)
+
+    def load(self, server, dump, replaces=False):
+        """These dumps always replace the tables."""
+        subprocess.run(self.command_of(self.client_program, server), input=dump, check=True, timeout=LIMIT)
+
+    def recreate_database(self):
+        self.sql(self.primary, "DROP DATABASE bank", "CREATE DATABASE bank")
+
+    def copy_disk(self):
+        """As a snapshot of the volume, it has the files of one moment."""
+        copy = Path(self.stack.enter_context(tempfile.TemporaryDirectory()), "data")
+        with self.primary.frozen():
+            subprocess.run(["cp", "--archive", self.primary.data, copy], check=True)
+        return copy
+
+    def restore_disk(self, copy):
+        with self.down(self.primary, is_clean=False):
+            shutil.rmtree(self.primary.data)
+            copy.rename(self.primary.data)
 
     def replicate(self, replica, *position):
         follow = self.follow.format(self.primary.port, self.position.format(*position))
@@ -228,6 +332,7 @@ class Mysql(MariaDb):
     )
     wait = "SELECT SOURCE_POS_WAIT('{}', {}, 60)"
     settings = ("log-bin=log", "gtid-mode=OFF")
+    client_program, dump_program = (f"{ROOT}/target/servers/mysql/bin/{it}" for it in ("mysql", "mysqldump"))
 
     def grants(self):
         return [
