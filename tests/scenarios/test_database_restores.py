@@ -9,7 +9,6 @@ import time
 import unittest
 import urllib.request
 import uuid
-from datetime import UTC, datetime
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
@@ -37,6 +36,7 @@ class Restores(Failovers):
         self.wait_for_sweep()
         self.assertEqual((self.listed(), self.metric("identity_unconfirmed")), ((set(), set()), 0))
         kept = self.transfer()
+        self.wait_for_sweep()
         snapshot = self.take_backup()
         keys = [self.transfer() for _ in range(3)]
         self.wait_for_sweep()
@@ -71,26 +71,6 @@ class Restores(Failovers):
         self.assertTrue(all(key in page for key in keys), page)
         self.confirm()
         self.assertEqual(len(self.ask("resource", "losses", "--all")["transactions"]), 9)
-
-    def test_the_commits_that_a_loaded_dump_replaces_are_listed(self):
-        self.begin()
-        dumped = self.transfer()
-        time.sleep(3)
-        self.transfer()
-        dumped_at = datetime.now(UTC).isoformat()
-        dump = self.bank.run("pg_dump", "--format=custom")
-        self.transfer()
-        time.sleep(3)
-        lost = {self.transfer() for _ in range(3)}
-        wait_for("they have ended", lambda: not self.ask("tx", "list")["transactions"])
-        self.bank.run("pg_restore", "--clean", input=dump)
-        times = f"--dumped-at={dumped_at}", f"--restored-at={datetime.now(UTC).isoformat()}"
-        later = self.transfer()
-
-        halves = self.shop.rows() - self.bank.rows()
-        listed, unclear = self.listed(*times)
-        self.assertTrue(lost <= listed <= halves <= listed | unclear, (listed, unclear, halves))
-        self.assertFalse({dumped, later} & (listed | unclear))
 
     @only_in_full
     def test_a_synchronous_failover_needs_nobody(self):

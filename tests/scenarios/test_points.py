@@ -3,6 +3,7 @@
 Usage: python test_points.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
+import contextlib
 import random
 import re
 import shutil
@@ -65,11 +66,16 @@ class Points(points.Points):
             asked = wait_for("doctor asks", lambda it=advice: re.search(it, self.command("doctor").stdout.decode()))
             self.ask(*asked[1].split())
 
-    def undone_since(self, folder):
-        wait_for("all have ended", lambda: not self.ask("tx", "list")["transactions"])
-        listed = self.ask("resource", "losses", f"--point={folder}")["transactions"]
-        self.assertEqual([each for each in listed if each["unclear"] or each["kept"]], [])
-        return {each["xid"] for each in listed}
+    def wait_for_list(self, expected):
+        """For each xid, the resources that have lost it and those that have kept it."""
+
+        def listed():
+            transactions = self.ask("resource", "losses")["transactions"]
+            return {it["xid"]: [[each["resource"] for each in it[key]] for key in ("lost", "kept")] for it in transactions}
+
+        with contextlib.suppress(AssertionError):
+            wait_for("the undone commits are listed", lambda: listed() == expected)
+        self.assertEqual(listed(), expected)
 
     def test_dumps_agree_under_load_while_leaders_die(self):
         self.begin("bank", "shop", "stock")
@@ -84,10 +90,12 @@ class Points(points.Points):
         for earlier, folder, _ in taken:
             self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
             self.assertLessEqual(earlier, self.assert_agree(copies))
-        self.assertEqual(self.undone_since(folder), moved(self.urls["bank"]) - moved(copies["bank"]))
         pauses, attempts = ([manifest[key] for *_, manifest in taken] for key in ("paused_ms", "attempts"))
         print(f"{len(taken)} sets in {sum(attempts)} attempts, amid {len(moved(self.urls['bank']))} transactions;")
         print(f"pauses: median {statistics.median(pauses)} ms, longest {max(pauses)} ms")
+        undone = moved(self.urls["bank"]) - moved(copies["bank"])
+        self.switch_to(copies)
+        self.wait_for_list({xid: [list(copies), []] for xid in undone})
 
     @only_in_full
     def test_a_leader_that_dies_during_the_pause_costs_an_attempt_and_no_commit(self):
@@ -159,9 +167,7 @@ class Points(points.Points):
         wait_for("all have ended", lambda: not self.ask("tx", "list")["transactions"])
         self.restore_point(folder, copies := self.create_databases(self.spares, ["bank", "shop"]))
         self.switch_to(copies)
-        listed = self.ask("resource", "losses", f"--point={folder}")["transactions"]
-        parts = {it["xid"]: [[each["resource"] for each in it[state]] for state in ("lost", "kept")] for it in listed}
-        self.assertEqual(parts, {whole: [["bank", "shop"], []], half: [["shop"], ["books"]]})
+        self.wait_for_list({whole: [["bank", "shop"], []], half: [["shop"], ["books"]]})
         self.confirm_as_advised(*copies)
         self.write("bank", "shop")
         self.assertEqual(len(self.assert_agree(copies)), 2)

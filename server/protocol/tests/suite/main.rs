@@ -16,6 +16,7 @@ mod identities;
 mod keys;
 mod limits;
 mod long_sagas;
+mod losses;
 mod model_check;
 mod operators;
 mod oracle;

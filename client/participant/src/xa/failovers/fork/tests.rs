@@ -1,10 +1,15 @@
 use Survival::{Kept, Lost, Unclear};
-use verdict_types::ClusterId;
+use verdict_types::{BranchId, ClusterId, Xid};
 
 use super::*;
+use crate::xa::BranchName;
 
 /// From 100 s to 200 s, timeline 2 has gone from number 500 at position 5,000 to number 600 at position 6,000.
 fn fork(present: Position) -> Fork {
+    fork_from(None, present)
+}
+
+fn fork_from(contents: Option<Contents>, present: Position) -> Fork {
     let at = |seconds: u64, next_number: u64| Position {
         system: 7,
         timeline: 2,
@@ -13,16 +18,29 @@ fn fork(present: Position) -> Fork {
         next_number,
         flushed: next_number * 10,
         recovery: Recovery::default(),
+        contents,
     };
     let former = [at(100, 500), at(200, 600)].map(Position::to_mark);
-    Fork::new(&Succession { cluster: ClusterId([0; 16]), former, present: present.to_mark() }).expect("they are marks")
+    let succession = Succession {
+        cluster: ClusterId([0; 16]),
+        former,
+        former_since: time(100),
+        former_until: time(200),
+        present: present.to_mark(),
+        has_lost: false,
+    };
+    Fork::new(&succession).expect("they are marks")
+}
+
+fn time(seconds: u64) -> LogTime {
+    LogTime::from_millis(seconds * 1_000)
 }
 
 /// It has started at 210 s, and has used the numbers up to 700 by now.
 fn present(timeline: u32, end: Option<u64>, last_commit_s: Option<u64>) -> Position {
     let recovery =
         Recovery { end, last_commit_ms: last_commit_s.map(|seconds| seconds * 1_000), is_plain_start: false };
-    Position { system: 7, timeline, started_ms: 210_000, clock_ms: 220_000, next_number: 700, flushed: 7_000, recovery }
+    Position { system: 7, timeline, started_ms: 210_000, clock_ms: 220_000, next_number: 700, flushed: 7_000, recovery, contents: None }
 }
 
 const COMMITTED: Trace = Trace { is_prepared: false, status: XaOutcome::Committed, has_replayed_time: false };
@@ -87,13 +105,16 @@ fn a_server_that_has_not_followed_the_former_one_proves_no_commit() {
 
 #[test]
 fn only_a_log_that_goes_on_is_a_restart() {
-    let restart = Continuity { intact_before: Some(Duration::ZERO), is_restart: true };
+    let restart = Continuity { intact_before: Some(Duration::ZERO), is_restart: true, copy: None };
     assert_eq!(fork(present(2, None, None)).continuity(), restart);
     assert_eq!(fork(present(2, Some(6_000), None)).continuity(), restart);
     // This copy was made after the last mark.
     assert_eq!(fork(present(2, Some(6_000), None)).judge(voted(610), Timing::Between, COMMITTED), Some(Lost));
+    // This one may have written up to that position by itself.
     let snapshot = present(2, Some(5_500), None);
-    assert_eq!((judge(snapshot), fork(snapshot).continuity()), ([Kept, Kept, Lost], Continuity::default()));
+    assert_eq!((judge(snapshot), fork(snapshot).continuity()), ([Unclear, Unclear, Lost], Continuity::default()));
+    let disproved = Fork { has_lost: true, ..fork(present(2, Some(6_000), None)) };
+    assert_eq!(disproved.judge(voted(590), Timing::Before, COMMITTED), Some(Unclear));
 }
 
 #[test]
@@ -113,4 +134,95 @@ fn commits_of_the_present_server_are_told_from_those_of_one_with_the_same_timeli
     assert_eq!(judge(None), [Some(Lost), Some(Unclear), None]);
     assert_eq!(judge(voted(590).stage), [Some(Lost), Some(Lost), None]);
     assert_eq!(judge(Some(Stage { position: 5_900, started_ms: 210_000 })), [None; 3]);
+}
+
+/// The marker's table and the oldest ones have their OIDs from `first_table` on.
+fn contents(first_table: u32, marker_s: u64, kind: MarkerKind) -> Contents {
+    Contents {
+        database: 5,
+        oldest_tables: Some(OidRange { first: first_table, last: first_table + 7 }),
+        marker: Some(Marker { at: time(marker_s), table: first_table + 8, written_by: 650, kind }),
+        aborted_number: None,
+    }
+}
+
+fn former_contents() -> Contents {
+    contents(100, 199, MarkerKind::Plain)
+}
+
+/// The commit with the number 500 + n is decided at second 100 + n, just after that second's marker, and ends at once.
+fn examine(fork: &Fork, number: u64, timing: Timing) -> Option<Survival> {
+    let marked_at = time(number - 400);
+    let branch = CommittedBranch {
+        name: BranchName { cluster: ClusterId([0; 16]), branch: BranchId { xid: Xid::new(marked_at, 0, 0), number: 1 } },
+        evidence: "".into(),
+        timing,
+        decided_at: marked_at.plus(10),
+        ended_at: Some(marked_at.plus(20)),
+        marker_before: Some(marked_at),
+    };
+    fork.examine(&branch, Some(voted(number)), COMMITTED)
+}
+
+/// Of the commits in the seconds 149, 150 and 151.
+fn around_the_copy(fork: &Fork) -> [Survival; 3] {
+    [549, 550, 551].map(|number| examine(fork, number, Timing::Before).expect("it is not new"))
+}
+
+/// The former server has kept running, and now has these contents.
+fn loaded(found: Contents) -> Fork {
+    let present = Position { started_ms: 90_000, contents: Some(found), ..present(2, None, None) };
+    fork_from(Some(former_contents()), present)
+}
+
+#[test]
+fn the_marker_shows_the_age_of_a_dump_and_of_a_copy_that_has_written_past_its_original() {
+    let copy = Position { contents: Some(contents(100, 150, MarkerKind::Plain)), ..present(2, Some(6_500), None) };
+    let elsewhere = Position { system: 8, ..copy };
+    let forks = [
+        (fork_from(Some(former_contents()), copy), false),
+        (fork_from(Some(former_contents()), elsewhere), true),
+        (loaded(contents(200, 150, MarkerKind::Plain)), true),
+    ];
+    for (fork, stands_alone) in forks {
+        assert_eq!(around_the_copy(&fork), [Kept, Unclear, Lost], "{fork:?}");
+        let copy = Some(OlderCopy { made_at: time(150), stands_alone });
+        let intact_before = Some(Duration::from_secs(50));
+        assert_eq!(fork.continuity(), Continuity { intact_before, is_restart: false, copy });
+    }
+    let restarted = Position { contents: Some(former_contents()), ..copy };
+    assert!(fork_from(Some(former_contents()), restarted).continuity().is_restart);
+}
+
+#[test]
+fn a_marker_proves_only_what_its_kind_allows() {
+    assert_eq!(around_the_copy(&loaded(contents(200, 150, MarkerKind::Exact))), [Kept, Lost, Lost]);
+    assert_eq!(around_the_copy(&loaded(contents(100, 150, MarkerKind::Added))), [Kept, Unclear, Unclear]);
+    let other_tables = contents(200, 150, MarkerKind::Plain);
+    for marker in [None, former_contents().marker] {
+        let fork = loaded(Contents { marker, ..other_tables });
+        assert_eq!((around_the_copy(&fork), fork.continuity()), ([Unclear; 3], Continuity::default()));
+    }
+}
+
+#[test]
+fn commits_that_follow_a_load_in_place_are_told_by_their_numbers() {
+    let in_place = contents(200, 150, MarkerKind::Plain);
+    let around_the_load = |found| [640, 660].map(|number| examine(&loaded(found), number, Timing::Between));
+    assert_eq!(around_the_load(in_place), [Some(Lost), None]);
+    // The applications may have gone on in the former database while this one was loaded.
+    assert_eq!(around_the_load(Contents { database: 6, ..in_place }), [Some(Unclear); 2]);
+}
+
+#[test]
+fn only_other_tables_or_a_marker_from_the_past_count_as_a_restore() {
+    let former = former_contents();
+    let has_gone_back = |found: Contents| found.has_gone_back(&former, time(199));
+    assert!(!has_gone_back(former));
+    assert!(!has_gone_back(contents(100, 201, MarkerKind::Plain)), "another leader has advanced it");
+    assert!(!has_gone_back(Contents { marker: None, ..former }));
+    assert!(!has_gone_back(Contents { oldest_tables: Some(OidRange { first: 107, last: 300 }), ..former }));
+    assert!(has_gone_back(contents(100, 198, MarkerKind::Plain)));
+    assert!(has_gone_back(Contents { oldest_tables: None, ..former }));
+    assert!(has_gone_back(Contents { database: 6, ..former }));
 }

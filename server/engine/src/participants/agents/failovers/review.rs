@@ -207,7 +207,10 @@ impl<'a> Review<'a> {
             let oldest = query.before.map_or(self.change.former.last.at, |(at, _)| at);
             let is_hopeless = self.unclear_until.is_some_and(|until| until.since(oldest) > MAX_UNCLEAR_MS);
             if !page.more && self.read_until() >= query.since {
-                break None;
+                // Another server that has nothing in common with the former one may be the wrong one.
+                let is_other = self.change.former.last.mark.name != self.server.present.first.mark.name;
+                let is_unproven = is_other && self.complete_until().is_none();
+                break is_unproven.then_some((oldest, "the server does not show which it has"));
             } else if self.listed.commits.len() + self.findings.commits.len() >= MAX_LISTED {
                 break Some((oldest, "there are too many to list"));
             } else if is_hopeless {
