@@ -153,18 +153,18 @@ class Sequences(unittest.TestCase):
     def test_each_seed(self):
         def run(seed):
             variables, began = os.environ | {"VERDICT_TEST_SEED": str(seed)}, time.monotonic()
-            output = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-            done = subprocess.run([sys.executable, __file__, BINARY], env=variables, **output)
-            print(f"seed {seed}: exit code {done.returncode} after {time.monotonic() - began:.0f} s", flush=True)
-            return done
+            done = subprocess.run([sys.executable, __file__, BINARY], env=variables, capture_output=True, text=True)
+            logs, _, failure = done.stderr.partition("=" * 70)
+            # It is printed at once, because the time limit of the file would end the run without a summary.
+            details = f"\n{logs}{done.stdout}{failure}" if done.returncode else ""
+            print(f"seed {seed} took {time.monotonic() - began:.0f} s{details}", flush=True)
+            return done.returncode, done.stdout + failure
 
         # A sequence mostly waits.
         with ThreadPoolExecutor(2) as pool:
-            for seed, done in zip(SEEDS, pool.map(run, SEEDS), strict=True):
+            for seed, (code, output) in zip(SEEDS, pool.map(run, SEEDS), strict=True):
                 with self.subTest(seed=seed):
-                    if done.returncode:
-                        logs, _, failure = done.stderr.partition("=" * 70)
-                        self.fail(f"{done.stdout}{failure}{logs}")
+                    self.assertFalse(code, output)
 
 
 if __name__ == "__main__":
