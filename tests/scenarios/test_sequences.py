@@ -140,6 +140,8 @@ class Sequence(Events):
             for key in set().union(*books.values()) - books[name]:
                 subprocess.run([*database.client_command(), f"INSERT INTO moved VALUES ('{key}')"], check=True)
         self.confirm()
+        # Unlike `repair`, that command does not wait until the leader has closed the list.
+        self.insist(lambda: any((report := self.ask("resource", "losses")).values()) and f"still listed: {report}")
         self.quiesce()
         return missing
 
