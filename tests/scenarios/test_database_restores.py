@@ -5,7 +5,6 @@ Usage: python test_database_restores.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 
 import subprocess
 import sys
-import time
 import unittest
 import urllib.request
 import uuid

@@ -30,7 +30,7 @@ class Marked(Failovers):
         return key
 
     def transfer_some(self):
-        """The first one is too close to a copy that was taken just before. The others are certain to be missing there."""
+        """The first one is too close to a copy from just before. The others are proven to be missing there."""
         return self.transfer_and_wait(), {self.transfer() for _ in range(2)} | {self.transfer_and_wait()}
 
     def dump(self, *flags):
@@ -155,7 +155,7 @@ class Repairs(Marked):
         nodes = f"--node={','.join(self.addresses.values())}"
         command = [BINARY, "resource", "repair", "bank", nodes, "--output=json", "--", "sh", "-c", script]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=self.files)
-        return done.returncode, json.loads(done.stdout)
+        return done.returncode, json.loads(done.stdout or done.stderr)
 
     def test_a_repair_goes_on_where_it_has_failed_and_is_listed_again_if_a_restore_undoes_it(self):
         self.begin()

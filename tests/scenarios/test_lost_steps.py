@@ -14,7 +14,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from failovers import wait_for
+from failovers import only_in_full, wait_for
 from operated import Operated
 from points import sql, url_of
 from servers import BINARY, Server, free_ports
@@ -98,7 +98,7 @@ class LostSteps(Operated):
 
     def listed(self):
         def describe(it):
-            lost, unclear = ([(each["resource"], each["branch"]) for each in it[state]] for state in ("lost", "unclear"))
+            lost, unclear = ([(one["resource"], one["branch"]) for one in it[state]] for state in ("lost", "unclear"))
             return it["stage"], lost, unclear
 
         report = self.ask("resource", "losses")
@@ -162,7 +162,7 @@ class LostSteps(Operated):
         late.approve()
         cancelled.cancel("the debit is lost")
         self.assertFalse(cancelled.wait())
-        self.assertIn("has lost a step", late.wait().decision.reason.text)
+        self.assertIn("has lost a step", late.wait().decision.reason)
         self.assertEqual((self.books(), self.listed()), ([set(), set()], {}))
 
     def test_sagas_that_were_open_at_the_backup_are_listed_while_the_nodes_were_down_too(self):
@@ -207,15 +207,17 @@ class LostSteps(Operated):
         time.sleep(ROUND)
         self.assertEqual(self.listed(), {})
 
+    @only_in_full
     def test_a_backup_from_before_the_horizon_keeps_its_records_until_the_review(self):
         timeouts = 'timeouts = { vote = "3s", max_vote = "3s", transaction = "4s", grace = "4s" }'
-        self.begin('retention = { outcomes = "3s", lifetime = "4s", bucket = "1s" }', timeouts)
+        self.begin('retention = { outcomes = "3s", lifetime = "4s" }', timeouts)
         self.assertTrue(self.saga("kept", time_limit=4).run())
         dump = self.dump("debit")
         self.assertTrue(self.saga("lost", time_limit=4).run())
         time.sleep(ROUND)
         self.stop("debit")
-        time.sleep(9)
+        # The horizon moves once a minute.
+        time.sleep(70)
         self.load("debit", dump)
         self.start("debit")
         wait_for("it is attached", lambda: self.saga("new", time_limit=4).run())

@@ -71,7 +71,9 @@ class Points(points.Points):
 
         def listed():
             transactions = self.ask("resource", "losses")["transactions"]
-            return {it["xid"]: [[each["resource"] for each in it[key]] for key in ("lost", "kept")] for it in transactions}
+            return {
+                it["xid"]: [[each["resource"] for each in it[key]] for key in ("lost", "kept")] for it in transactions
+            }
 
         with contextlib.suppress(AssertionError):
             wait_for("the undone commits are listed", lambda: listed() == expected)

@@ -313,8 +313,6 @@ async fn holds_locks(verdict: &Verdict, xid: Xid) -> bool {
 async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, ClientError> {
     let xid = status.xid;
     let state = status.state;
-    let may_be_committed =
-        state == State::Expired || status.decision.as_ref().is_some_and(|it| it.outcome == Outcome::Committed);
     match state {
         State::Unknown if client.output != Format::Json => eprintln!(
             "verdict: {xid}: the cluster does not know this transaction; its first call may not have arrived yet, \
@@ -325,7 +323,9 @@ async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode
         ),
         _ => print(client.output, &complete_view(&client.connect()?, status).await?, show_text)?,
     }
-    if may_be_committed && let Some(loss) = describe_loss(&client.connect()?, xid).await? {
+    if state != State::Unknown
+        && let Some(loss) = describe_loss(&client.connect()?, xid).await?
+    {
         eprintln!("verdict: {xid}: {loss}");
     }
     let found = !matches!(state, State::Unknown | State::Expired);

@@ -33,6 +33,8 @@ pub(crate) enum ApiError {
          {branches}: call again, or see `verdict tx resolve`"
     )]
     SessionWaits { name: SessionName, xid: Xid, branches: String },
+    #[error("a service has lost an earlier step of this saga, and the leader still reviews it: call again")]
+    StepIsLost,
     #[error("this node processes {limit} calls already: call again, or raise limits.calls")]
     TooManyCalls { limit: usize },
     #[error("the payloads and results of open work would exceed {limit} bytes: call again, or raise limits.open_bytes")]
@@ -105,6 +107,7 @@ impl ApiError {
             Self::Forwarded(status) => status.code() == Code::Unavailable && !wire::is_frozen(status),
             Self::Invalid(_)
             | Self::SessionWaits { .. }
+            | Self::StepIsLost
             | Self::KeyMismatch { .. }
             | Self::Refused(_)
             | Self::TooManyCalls { .. }
@@ -141,6 +144,7 @@ impl ApiError {
             Self::NoLeader => (Code::Unavailable, Detail::NotLeader, ELECTION_MS),
             Self::Interrupted => (Code::Unavailable, Detail::Interrupted, 0),
             Self::SessionWaits { .. } => (Code::FailedPrecondition, Detail::Interrupted, OVERLOAD_MS),
+            Self::StepIsLost => (Code::Unavailable, Detail::Interrupted, OVERLOAD_MS),
             Self::Invalid(_) => (Code::InvalidArgument, Detail::Invalid, 0),
             Self::KeyMismatch { holder, .. } => refused(&Refusal::KeyMismatch { holder }),
             Self::Refused(refusal) => refused(&refusal),

@@ -110,7 +110,7 @@ impl LeaderCall for SignalRequest {
         let is_repeat = vote == Vote::Prepared
             && api.group.read(|ledger, _| ledger.transaction(xid)?.branches.get(&number)?.vote).is_some();
         if vote == Vote::Prepared && !is_repeat && !await_check_of_steps(&api.group, xid).await {
-            return Err(ApiError::Congested("the check of a service that has lost steps".to_owned()));
+            return Err(ApiError::StepIsLost);
         }
         if !is_repeat {
             api.record_intervention(|| format!("{verb} step {number} of {xid}")).await;

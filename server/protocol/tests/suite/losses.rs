@@ -2,7 +2,7 @@
 
 use verdict_protocol::{
     ClusterVersion, Command, Effect, Event, KnownServer, KnownService, LogTime, LossRecord, LostCommit, LostWork,
-    Outcome, Refusal, ResourceName, SagaPlan, ServerChange, ServerRecord, ServiceRecord, SettledItem, Settings,
+    Outcome, Refusal, ResourceName, SagaPlan, ServerChange, ServerRecord, ServiceRecord, Settings, SettledItem,
     Settlement, Sighting, State, Survival, Tenure, UnclearPeriod, Xid, loss_revision, losses, marker_before,
 };
 

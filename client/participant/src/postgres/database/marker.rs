@@ -116,7 +116,8 @@ impl Database {
     /// None on Aurora, which shows no position.
     async fn read_contents(&self, client: &Client, cluster: ClusterId) -> Result<Option<Position>, Error> {
         let query = format!(
-            "SELECT * FROM ({}) server, (SELECT oid FROM pg_database WHERE datname = current_database()) own, \
+            "SELECT * FROM ({}) server, \
+             (SELECT oid, hashtext(datname), xmin FROM pg_database WHERE datname = current_database()) own, \
              (SELECT min(oid::int8), max(oid::int8) FROM (SELECT t.oid {TABLES} AND nspname IN ('public', session_user) \
              ORDER BY t.oid LIMIT 8) oldest) tables, (SELECT {MAY_READ} {OWN_OBJECTS}) marker",
             select_identity()
@@ -124,11 +125,13 @@ impl Database {
         let rows = query_rows(client, &query).await?;
         let Some(row) = rows.first() else { return Ok(None) };
         let Some(mut position) = self.record_position(client, Some(row)).await? else { return Ok(None) };
-        let [database, first, last] = [0, 1, 2].map(|column| number(row, IDENTITY_COLUMNS + column));
-        let may_read = row.get(IDENTITY_COLUMNS + 3) == Some("t");
+        let own = |column: usize| IDENTITY_COLUMNS + column;
+        let may_read = row.get(own(5)) == Some("t");
         position.contents = Some(Contents {
-            database: database.unwrap_or_default(),
-            oldest_tables: first.zip(last).map(|(first, last)| OidRange { first, last }),
+            database: number(row, own(0)).unwrap_or_default(),
+            name_hash: number(row, own(1)).unwrap_or_default(),
+            named_by: number(row, own(2)).map_or(u64::MAX, |low| with_epoch(low, position.next_number)),
+            oldest_tables: number(row, own(3)).zip(number(row, own(4))).map(|(first, last)| OidRange { first, last }),
             marker: if may_read { self.read_marker(client, cluster, &position).await? } else { None },
             aborted_number: None,
         });

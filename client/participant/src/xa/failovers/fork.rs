@@ -342,14 +342,20 @@ impl Fork {
         }
     }
 
-    /// A dump that replaces the tables in their place is loaded after all work on the former ones.
+    /// The numbers of one timeline show whether a branch began before the load. A later one may still have worked in the former
+    /// database, if the dump went into another one.
     fn side_of_load(&self, origin: Origin) -> Side {
-        let [former, present] = [self.former, self.present].map(|it| it.contents.map(|contents| contents.database));
-        let is_in_place = former == present && origin.timeline == self.present.timeline;
-        match self.marker().filter(|_| is_in_place) {
-            Some(marker) if origin.number > marker.written_by => Side::Present,
-            Some(_) => Side::Former,
-            None => Side::Either,
+        let Some((old, new)) = self.former.contents.zip(self.present.contents) else { return Side::Either };
+        let Some(marker) = self.marker().filter(|_| origin.timeline == self.present.timeline) else {
+            return Side::Either;
+        };
+        let has_taken_name = new.name_hash == old.name_hash && origin.number > new.named_by;
+        if origin.number < marker.written_by {
+            Side::Former
+        } else if new.database == old.database || has_taken_name {
+            Side::Present
+        } else {
+            Side::Either
         }
     }
 

@@ -52,7 +52,7 @@ const REVIEWED_AT_ONCE: usize = 8;
 const GATED_AT_ONCE: usize = 16;
 /// A service that has never listed its records is asked again after a pause that doubles up to this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
-/// After so many rounds in which a service works and lists nothing, it is taken to have no branch table any more.
+/// A service that works and lists nothing in this number of rounds is taken to have no branch table any more.
 const MAX_FAILURES_AT_WORK: u32 = 30;
 
 /// What the calls of sagas share with the task.
@@ -210,7 +210,7 @@ impl Round<'_> {
 
     /// Only the last entry has the new state, so a review whose entries are cut short is repeated.
     async fn record(&self, name: &ResourceName, known: KnownService, findings: Findings, began_at: LogTime) -> bool {
-        let Findings { latest, mut lost, periods } = findings;
+        let Findings { latest, mut lost, periods, lacks_history } = findings;
         let loss = describe(lost.iter().map(|it| &it.commit), &periods).map(|it| format!("found that {name} has {it}"));
         if loss.is_none() && latest == known.latest {
             return true;
@@ -229,7 +229,8 @@ impl Round<'_> {
                 return false;
             }
         }
-        let service = KnownService { number: record.service.number + 1, checked_until: began_at, latest };
+        let checked_until = if lacks_history { known.checked_until } else { began_at };
+        let service = KnownService { number: record.service.number + 1, checked_until, latest };
         let is_recorded = self.propose(ServiceRecord { service, lost, periods, action: loss.clone(), ..record }).await;
         if let Some(loss) = loss.filter(|_| is_recorded) {
             error!(resource = %name, "{loss}: see `verdict resource losses {name}`");

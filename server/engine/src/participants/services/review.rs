@@ -16,7 +16,10 @@ use verdict_protocol::{
     losses,
 };
 
-use super::{RECORDED_WITHIN, work::Transaction};
+use super::{
+    RECORDED_WITHIN,
+    work::{Transaction, has_work_since},
+};
 use crate::{
     History,
     group::Group,
@@ -48,6 +51,8 @@ pub(super) struct Findings {
     pub(super) latest: Option<RecordedWork>,
     pub(super) lost: Vec<LostWork>,
     pub(super) periods: Vec<UnclearPeriod>,
+    /// Whether the history was not available, so that the next review has to read it again.
+    pub(super) lacks_history: bool,
 }
 
 /// What a table shows of a piece of work.
@@ -94,6 +99,7 @@ pub(super) struct Review<'a> {
     latest: Option<RecordedWork>,
     lost: BTreeMap<Xid, LostWork>,
     periods: Vec<UnclearPeriod>,
+    lacks_history: bool,
 }
 
 impl<'a> Review<'a> {
@@ -110,6 +116,7 @@ impl<'a> Review<'a> {
             latest: None,
             lost: BTreeMap::new(),
             periods: Vec::new(),
+            lacks_history: false,
         }
     }
 
@@ -123,7 +130,7 @@ impl<'a> Review<'a> {
             self.read_history(depth).await?;
         }
         if self.missing_since.is_none() {
-            return Ok(Findings { latest: self.latest, ..Findings::default() });
+            return Ok(Findings { latest: self.latest, lacks_history: self.lacks_history, ..Findings::default() });
         }
         // In this order, a transaction that ends meanwhile is not missed.
         self.periods.clear();
@@ -133,7 +140,8 @@ impl<'a> Review<'a> {
         for (xid, listed) in undone_repairs(&all, &self.table.resource, self.last_kept()) {
             self.lost.entry(xid).or_insert(LostWork { xid, commit: listed.commit, is_aborted: listed.is_aborted });
         }
-        Ok(Findings { latest: self.latest, lost: self.lost.into_values().collect(), periods: self.periods })
+        let lost = self.lost.into_values().collect();
+        Ok(Findings { latest: self.latest, lost, periods: self.periods, lacks_history: false })
     }
 
     async fn read_table(&mut self, xids: BTreeSet<Xid>) -> Result<Page, String> {
@@ -168,7 +176,7 @@ impl<'a> Review<'a> {
             let mut transactions: Vec<Transaction> = Vec::new();
             after = self.group.read(|ledger, _| {
                 let page: Vec<_> = ledger.open_after(after).take(PAGE as usize).collect();
-                let own = page.iter().filter(|(_, open)| open.branches.values().any(|it| it.resource == resource));
+                let own = page.iter().filter(|(_, open)| has_work_since(open, &resource, since));
                 transactions.extend(own.filter_map(|(xid, open)| Transaction::of_open(ledger, *xid, open)));
                 page.last().map(|(xid, _)| *xid)
             });
@@ -176,7 +184,6 @@ impl<'a> Review<'a> {
                 return self.examine(sample).await;
             }
             let latest_at = |transaction: &Transaction| transaction.work_at(&resource).map(|work| work.at).max();
-            transactions.retain(|it| latest_at(it).is_some_and(|at| at.max(it.decided_at) >= since));
             if depth == Depth::Sample {
                 sample = Vec::from_iter(sample.into_iter().chain(transactions).max_by_key(latest_at));
             } else {
@@ -198,6 +205,7 @@ impl<'a> Review<'a> {
                 Ok(found) => found,
                 // The open sagas must wait all the same.
                 Err(why) => {
+                    self.lacks_history = true;
                     self.add_period(self.group.now(), &format!("the leader's history is not available: {why}"));
                     return Ok(());
                 }

@@ -71,6 +71,14 @@ impl Transaction {
     }
 }
 
+/// Most open sagas only wait. This skips them quickly, because the caller holds the ledger's lock.
+pub(super) fn has_work_since(open: &OpenTransaction, resource: &ResourceName, since: LogTime) -> bool {
+    let decided_at = if let Phase::Decided { at, .. } = open.phase { Some(at) } else { None };
+    let done_at = |number| open.saga.as_ref().and_then(|saga| saga.done_at(number));
+    let mut own = open.branches.iter().filter(|(_, branch)| branch.resource == *resource);
+    own.any(|(number, _)| done_at(*number).max(decided_at) >= Some(since))
+}
+
 fn has_effect(part: &Part, settings: &Settings) -> bool {
     !ResourceKind::of(&part.resource, settings).is_some_and(ResourceKind::only_waits)
 }

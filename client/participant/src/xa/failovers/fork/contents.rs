@@ -19,6 +19,9 @@ use crate::xa::failovers::{CommittedBranch, Survival};
 pub struct Contents {
     /// Its OID.
     pub database: u32,
+    pub name_hash: i32,
+    /// The number of the transaction that has created the database, or has last renamed or altered it.
+    pub named_by: u64,
     /// None if the usual schemas have no table.
     pub oldest_tables: Option<OidRange>,
     pub marker: Option<Marker>,

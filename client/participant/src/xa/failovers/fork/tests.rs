@@ -40,7 +40,16 @@ fn time(seconds: u64) -> LogTime {
 fn present(timeline: u32, end: Option<u64>, last_commit_s: Option<u64>) -> Position {
     let recovery =
         Recovery { end, last_commit_ms: last_commit_s.map(|seconds| seconds * 1_000), is_plain_start: false };
-    Position { system: 7, timeline, started_ms: 210_000, clock_ms: 220_000, next_number: 700, flushed: 7_000, recovery, contents: None }
+    Position {
+        system: 7,
+        timeline,
+        started_ms: 210_000,
+        clock_ms: 220_000,
+        next_number: 700,
+        flushed: 7_000,
+        recovery,
+        contents: None,
+    }
 }
 
 const COMMITTED: Trace = Trace { is_prepared: false, status: XaOutcome::Committed, has_replayed_time: false };
@@ -140,6 +149,8 @@ fn commits_of_the_present_server_are_told_from_those_of_one_with_the_same_timeli
 fn contents(first_table: u32, marker_s: u64, kind: MarkerKind) -> Contents {
     Contents {
         database: 5,
+        name_hash: 1,
+        named_by: 10,
         oldest_tables: Some(OidRange { first: first_table, last: first_table + 7 }),
         marker: Some(Marker { at: time(marker_s), table: first_table + 8, written_by: 650, kind }),
         aborted_number: None,
@@ -154,7 +165,10 @@ fn former_contents() -> Contents {
 fn examine(fork: &Fork, number: u64, timing: Timing) -> Option<Survival> {
     let marked_at = time(number - 400);
     let branch = CommittedBranch {
-        name: BranchName { cluster: ClusterId([0; 16]), branch: BranchId { xid: Xid::new(marked_at, 0, 0), number: 1 } },
+        name: BranchName {
+            cluster: ClusterId([0; 16]),
+            branch: BranchId { xid: Xid::new(marked_at, 0, 0), number: 1 },
+        },
         evidence: "".into(),
         timing,
         decided_at: marked_at.plus(10),
@@ -210,8 +224,11 @@ fn commits_that_follow_a_load_in_place_are_told_by_their_numbers() {
     let in_place = contents(200, 150, MarkerKind::Plain);
     let around_the_load = |found| [640, 660].map(|number| examine(&loaded(found), number, Timing::Between));
     assert_eq!(around_the_load(in_place), [Some(Lost), None]);
+    assert_eq!(around_the_load(Contents { database: 6, named_by: 630, ..in_place }), [Some(Lost), None]);
     // The applications may have gone on in the former database while this one was loaded.
-    assert_eq!(around_the_load(Contents { database: 6, ..in_place }), [Some(Unclear); 2]);
+    for beside in [Contents { name_hash: 2, ..in_place }, Contents { named_by: 670, ..in_place }] {
+        assert_eq!(around_the_load(Contents { database: 6, ..beside }), [Some(Lost), Some(Unclear)]);
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::Follower;
 use crate::group::activity::MARK_EVERY_MS;
 
 const PAUSE_AFTER_ERROR_MS: u64 = 10_000;
-/// After so many failed reads, a new server is recorded without its marker.
+/// The number of failed reads after which a new server is recorded without its marker.
 const MAX_FAILED_READS: u32 = 5;
 
 /// What this node has done about the marker of the present server.
