@@ -25,6 +25,8 @@ def list_periods(report, resource):
 class Audit:
     def __init__(self, load):
         self._load, self._repaired = load, set()
+        self._unmarked = defaultdict(list)
+        """The first moments after each loss of a database, in which its marker was still that of the copy."""
         self._changed_at = {}
         """When each listed transaction was lost or repaired. An older backup makes it doubtful again."""
         self._reset()
@@ -37,7 +39,9 @@ class Audit:
         """`copied` has the times between which the state was taken that the databases have gone back to."""
         first, last = copied[0] - MARGIN, copied[1] + MARGIN
         for name in event.databases:
-            self._blurred[name] += [(first, last)] * is_blurred
+            if is_blurred:
+                self._blurred[name] += [(first, last), *self._unmarked[name]]
+            self._unmarked[name].append((time.time() - MARGIN, time.time() + MARGIN))
         self._dropped |= set(event.databases if event.drops else ())
         self._doubtful |= {key for key, at in self._changed_at.items() if at >= first}
         # Even an exact list may be unsure of the transactions that were under way.

@@ -88,7 +88,7 @@ impl Losses {
 /// A change of the losses, or of what the leader needs to notice one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LossRecord {
-    /// The leader has written this time into the database's marker.
+    /// The marker of the database's present server has reached this time.
     Marker {
         record: ServerRecord,
         marker: LogTime,

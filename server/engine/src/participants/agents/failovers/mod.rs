@@ -199,7 +199,12 @@ impl Follower<'_> {
             return self.database.agent.database().close_idle_connections(0);
         }
         server.change = Some(change);
-        if self.propose(record).await {
+        // The commits that follow are lost in any copy that is older than the marker with which this server has come.
+        let is_recorded = match self.markers().and_then(|markers| markers.time_in(&sighting.mark)) {
+            Some(marker) => self.propose_loss(LossRecord::Marker { record, marker }).await,
+            None => self.propose(record).await,
+        };
+        if is_recorded {
             self.marking = Marking::default();
             let resource = &self.database.name;
             info!(%resource, server = name, "the database has restarted, moved or been restored, reviewing its commits");
