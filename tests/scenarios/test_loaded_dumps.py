@@ -4,6 +4,7 @@ Usage: python test_loaded_dumps.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import replicated
 from failovers import Failovers, wait_for
+from proxy import Proxy
 from servers import BINARY
 
 MARKER = "SELECT at_ms FROM verdict_cluster.marker"
@@ -113,23 +115,56 @@ class LoadedDumps(Marked):
         self.assertEqual(self.listed(), (set(), set()))
         self.assertIn("no problems found", self.doctor())
 
+    def test_the_list_is_not_empty_the_moment_that_a_dump_is_loaded(self):
+        self.begin()
+        self.transfer_and_wait()
+        dump = self.dump()
+        self.transfer_and_wait()
+        self.load(dump)
+        self.assertNotIn(b"no lost commits", self.command("resource", "losses").stdout)
 
-class WithAPublication(replicated.Postgres):
-    """Its subscribers would stop at a new table, so the leader creates none."""
+    def test_the_marker_is_not_published_and_a_crash_then_raises_no_alarm(self):
+        self.begin()
+        self.transfer_and_wait()
+        self.sql("CREATE PUBLICATION everything FOR ALL TABLES")
+        self.transfer_and_wait()
+        self.assertEqual(self.sql("SELECT DISTINCT schemaname FROM pg_publication_tables"), [("public",)])
+        self.bank.primary.crash()
+        self.wait_for_sweep()
+        for _ in range(2):
+            self.transfer_and_wait()
+        self.assertEqual(self.listed(), (set(), set()))
+        dump = self.dump()
+        first, later = self.transfer_some()
+        self.load(dump)
+        self.wait_for_losses(later, {first})
+
+
+class WithARestrictedRole(replicated.Postgres):
+    """The nodes and the application may not create a schema."""
 
     def start_primary(self):
         server = super().start_primary()
-        self.sql(server, "ALTER TABLE other REPLICA IDENTITY FULL", "CREATE PUBLICATION everything FOR ALL TABLES")
+        self.sql(server, "CREATE ROLE app LOGIN", "GRANT ALL ON moved TO app")
         return server
+
+    def url_of(self, server):
+        url = super().url_of(server)
+        return url.replace("postgres@", "app@") if isinstance(server, Proxy) else url
 
 
 class WithoutAMarker(Marked):
-    kind = WithAPublication
+    kind = WithARestrictedRole
+
+    def follow_advice(self):
+        advice = wait_for("doctor advises", lambda: re.search("unclear: run `(.*?)`", self.doctor()))
+        self.sql(advice[1])
+        for _ in range(2):
+            self.transfer_and_wait()
 
     def test_a_restart_lists_nothing_and_after_a_restore_all_is_unclear(self):
         self.begin()
         keys = {self.transfer_and_wait()}
-        self.assertIn("CREATE SCHEMA verdict_cluster AUTHORIZATION", self.doctor())
         self.bank.primary.crash()
         self.wait_for_sweep()
         keys.add(self.transfer_and_wait())
@@ -140,14 +175,23 @@ class WithoutAMarker(Marked):
         self.go_back_to_a_copy_that_has_worked_elsewhere(copy)
         self.wait_for_losses(set(), keys)
 
-    def test_a_loaded_dump_is_noticed_and_the_advice_of_doctor_gives_it_a_marker(self):
+    def test_a_loaded_dump_is_noticed_and_the_advice_of_doctor_raises_no_alarm(self):
         self.begin()
         dump, key = self.dump("--table=public.*"), self.transfer_and_wait()
         self.load(dump)
         self.wait_for_losses(set(), {key})
-        self.sql("CREATE SCHEMA verdict_cluster AUTHORIZATION postgres")
+        self.confirm()
+        self.follow_advice()
+
+        self.bank.run("pg_restore", "--clean", "--no-owner", "--no-acl", input=self.dump())
+        self.sql("GRANT ALL ON moved TO app")
+        wait_for("the commits are unclear", lambda: self.listed()[1])
+        self.confirm()
         self.transfer_and_wait()
-        self.assertEqual(len(self.sql(MARKER)), 1)
+        loaded = self.sql(MARKER)
+        self.follow_advice()
+        self.assertGreater(self.sql(MARKER), loaded)
+        self.assertEqual(self.listed(), (set(), set()))
 
 
 class Repairs(Marked):
@@ -186,6 +230,24 @@ class Repairs(Marked):
         self.assertEqual(self.repair(program)[1]["repaired"], 3)
         self.assertEqual(self.bank.rows(), self.shop.rows())
         self.assertEqual(len(set((self.files / "keys").read_text().split())), 6)
+
+    def test_a_lost_repair_is_not_handed_to_the_program(self):
+        self.begin()
+        self.transfer_and_wait()
+        first, second = self.take_backup(), self.take_backup()
+        key = self.transfer_and_wait()
+        self.fail_over(first)
+        self.wait_for_list([key])
+        self.assertEqual(self.repair("echo $VERDICT_REPAIR_KEY > key")[0], 0)
+        with self.client.atomic((self.files / "key").read_text().strip()) as repair:
+            for name, db in self.connect_both(self.stack).items():
+                repair.enlist_database(name, db)
+                db.execute("INSERT INTO other VALUES (1)")
+        self.wait_for_sweep()
+        self.fail_over(second)
+        wait_for("both are listed", lambda: self.metric("lost_commits") == 2)
+        self.assertEqual(self.repair("echo $VERDICT_TRANSACTION_KEY >> given")[0], 0)
+        self.assertEqual((self.files / "given").read_text().split(), [key])
 
     def test_no_program_runs_while_another_database_of_the_transaction_does_not_reply(self):
         self.begin()

@@ -57,7 +57,9 @@ impl Verdict {
     #[doc(hidden)]
     pub async fn list_losses(&self, request: v1::ListLossesRequest) -> Result<v1::ListLossesResponse, CallError> {
         let send = |channel, request| async move { DoctorClient::new(channel).list_losses(request).await };
-        self.caller.call(self.deadline, request, send, Ok).await
+        // The leader may wait for new looks at the resources.
+        let caller = self.caller.with_attempt_timeout(Duration::from_secs(if request.look_again { 2 } else { 0 }));
+        caller.call(self.deadline, request, send, Ok).await
     }
 
     /// Records that a lost transaction is repaired.

@@ -5,7 +5,4 @@ CREATE TABLE IF NOT EXISTS verdict_cluster.marker (
     at_ms    bigint NOT NULL,
     exact_in oid
 );
-ALTER TABLE verdict_cluster.marker REPLICA IDENTITY FULL;
--- Otherwise pg_dump would fail for other roles.
-GRANT USAGE ON SCHEMA verdict_cluster TO PUBLIC;
-GRANT SELECT ON verdict_cluster.marker TO PUBLIC
+ALTER TABLE verdict_cluster.marker REPLICA IDENTITY FULL

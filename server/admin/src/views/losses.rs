@@ -118,7 +118,7 @@ impl fmt::Display for PeriodView {
 pub async fn list_losses(cluster: &Verdict, resource: &str, with_confirmed: bool) -> Result<LossesView, CallError> {
     let mut request =
         ListLossesRequest { resource: resource.to_owned(), with_confirmed, limit: 1_000, ..Default::default() };
-    let mut found = cluster.list_losses(request.clone()).await?;
+    let mut found = cluster.list_losses(ListLossesRequest { look_again: true, ..request.clone() }).await?;
     while let Some(last) = found.transactions.last().filter(|_| found.more) {
         request.after_xid = last.xid.clone();
         let page = cluster.list_losses(request.clone()).await?;

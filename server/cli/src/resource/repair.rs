@@ -28,6 +28,7 @@ use crate::{client::ClientArgs, settings::NoteArgs};
 const STEADY_FOR: Duration = Duration::from_millis(2_500);
 /// How long the command waits for the leader's reviews, and for its confirmation.
 const PATIENCE: Duration = Duration::from_secs(15);
+const KEY_PREFIX: &str = "repair-";
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// A program that fails so often in a row is broken, rather than unable to repair one transaction.
 const MAX_FAILURES_IN_A_ROW: usize = 10;
@@ -148,6 +149,9 @@ impl Repairer {
                 record(&self.cluster, xid, transaction.revision, &self.note).await?;
                 self.report.resumed_sagas += 1;
             }
+            StageView::Committed if self.is_superseded(transaction).await? => {
+                record(&self.cluster, xid, transaction.revision, &self.note).await?;
+            }
             StageView::Committed | StageView::Aborted => {
                 let status = self.run_program(transaction).await?;
                 if status.success() {
@@ -164,6 +168,16 @@ impl Repairer {
         Ok(())
     }
 
+    /// Whether it is an earlier repair, whose transaction this run has repaired again. The program does not know its key.
+    async fn is_superseded(&self, transaction: &TransactionView) -> Result<bool, ClientError> {
+        let Some(original) = transaction.key.as_deref().and_then(repaired_xid) else { return Ok(false) };
+        let name = original.to_string();
+        if self.handled.range((name.clone(), 0)..=(name, u64::MAX)).next().is_none() {
+            return Ok(false);
+        }
+        Ok(find_loss(&self.cluster, original).await?.transactions.iter().all(|it| it.confirmed))
+    }
+
     /// The program prints to the standard error, so that the output stays one JSON document.
     async fn run_program(&self, transaction: &TransactionView) -> Result<ExitStatus, ClientError> {
         let name = &self.program[0];
@@ -172,7 +186,7 @@ impl Repairer {
         command.args(&self.program[1..]).stdin(Stdio::piped()).stdout(std::io::stderr());
         command.env("VERDICT_XID", &transaction.xid);
         command.env("VERDICT_TRANSACTION_KEY", transaction.key.as_deref().unwrap_or_default());
-        command.env("VERDICT_REPAIR_KEY", format!("repair-{}-{:016x}", transaction.xid, transaction.revision));
+        command.env("VERDICT_REPAIR_KEY", repair_key(transaction));
         let mut child = command.spawn().map_err(cannot_run)?;
         let json = serde_json::to_string(transaction).map_err(std::io::Error::other)? + "\n";
         if let Some(mut input) = child.stdin.take() {
@@ -195,11 +209,25 @@ impl Repairer {
                 self.report.remaining.extend(unconfirmed.into_iter().filter(is_awaited).map(|name| {
                     format!("{name} is not confirmed, as when branches there have no outcome: see `verdict doctor`")
                 }));
+                self.report.remaining.extend(losses.unchecked.iter().filter(is_meant).map(|name| {
+                    format!("{name} does not reply or is being reviewed, so its losses are not known: run this again")
+                }));
                 return Ok(());
             }
             sleep(LOOK_EVERY).await;
         }
     }
+}
+
+/// It differs each time that the transaction is listed anew.
+fn repair_key(transaction: &TransactionView) -> String {
+    format!("{KEY_PREFIX}{}-{:016x}", transaction.xid, transaction.revision)
+}
+
+/// The xid in a [`repair_key`]. The name of a tenant may stand before that key.
+fn repaired_xid(key: &str) -> Option<Xid> {
+    let (xid, _revision) = key.rsplit_once(KEY_PREFIX)?.1.rsplit_once('-')?;
+    Xid::parse(xid).ok()
 }
 
 /// For a transaction that is not listed, it changes nothing.

@@ -31,6 +31,12 @@ impl LeaderCall for ListLossesRequest {
         if !self.resource.is_empty() {
             api.resource_with_data(&self.resource)?;
         }
+        if self.look_again {
+            let unchecked = api.unchecked_resources();
+            let resources =
+                api.settings().resources.keys().filter(|it| !unchecked.contains(*it)).cloned().collect::<Vec<_>>();
+            api.group.await_new_looks(&resources).await;
+        }
         api.read_barrier().await?;
         let all = api.group.read(|ledger, _| losses(ledger).clone());
         let unchecked = api.unchecked_resources();

@@ -1,13 +1,20 @@
 //! What the checks for lost data need to know of the resources, beyond the ledger.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
+use tokio::time::{sleep, timeout};
 use verdict_protocol::{LogTime, ResourceName};
 
 use super::Group;
 
 /// The least time between two markers of a database. Each takes a write there, and an entry of the log.
 pub(crate) const MARK_EVERY_MS: u64 = 1_000;
+/// Two sweeps.
+const NEW_LOOKS_WITHIN: Duration = Duration::from_millis(1_200);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 pub(super) struct Activity {
@@ -17,6 +24,10 @@ pub(super) struct Activity {
     pub(super) repaired_at: LogTime,
     /// The services whose tables may have gone back unnoticed. Their horizon stands still, so they keep their records.
     pub(super) unchecked: BTreeSet<ResourceName>,
+    /// For each database and service: when the last look for losses began that has ended.
+    looked_at: BTreeMap<ResourceName, LogTime>,
+    /// When an operator has last asked for a new look.
+    asked_at: LogTime,
 }
 
 impl Activity {
@@ -39,6 +50,29 @@ impl Group {
     pub(crate) fn changed_at(&self, database: &ResourceName) -> LogTime {
         let repaired_at = self.lock().activity.repaired_at;
         self.committed_at(database).max(repaired_at)
+    }
+
+    pub(crate) fn record_look(&self, resource: &ResourceName, began_at: LogTime) {
+        self.lock().activity.looked_at.insert(resource.clone(), began_at);
+    }
+
+    pub(crate) fn look_asked_at(&self) -> LogTime {
+        self.lock().activity.asked_at
+    }
+
+    /// A script may ask for the losses the moment that its restore has ended. This waits briefly until the leader has looked
+    /// at these resources again.
+    pub(crate) async fn await_new_looks(&self, resources: &[ResourceName]) {
+        let asked_at = self.now();
+        self.lock().activity.asked_at = asked_at;
+        self.dispatcher.ask_for_round_of_services();
+        let is_awaited = |name| self.lock().activity.looked_at.get(name).is_some_and(|at| *at < asked_at);
+        let all_looked = async {
+            while resources.iter().any(is_awaited) {
+                sleep(POLL_EVERY).await;
+            }
+        };
+        drop(timeout(NEW_LOOKS_WITHIN, all_looked).await);
     }
 
     pub(crate) fn is_unchecked(&self, service: &ResourceName) -> bool {

@@ -50,6 +50,10 @@ impl Dispatcher {
         }
     }
 
+    pub(crate) fn ask_for_round_of_services(&self) {
+        self.services.round_asked.notify_one();
+    }
+
     /// The participants whose calls fail without a reply.
     pub(crate) fn silent(&self) -> Vec<ResourceName> {
         self.directory.all().into_iter().filter(|(_, it)| it.contact.is_silent()).map(|(name, _)| name).collect()

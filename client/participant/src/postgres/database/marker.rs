@@ -22,6 +22,9 @@ use crate::{
 };
 
 const SCHEMA: &str = include_str!("../verdict_marker.sql");
+/// Otherwise `pg_dump` would fail for other roles.
+const GRANTS: &str =
+    "GRANT USAGE ON SCHEMA verdict_cluster TO PUBLIC; GRANT SELECT ON verdict_cluster.marker TO PUBLIC";
 /// A restore in one transaction locks the table until its end. A missing standby must not hold up the leader either.
 const WITHOUT_WAITS: &str = "SET LOCAL lock_timeout = '1s'; SET LOCAL synchronous_commit = local";
 /// The server writes the record of a rollback to its disk within `wal_writer_delay`.
@@ -47,38 +50,54 @@ enum Access {
     Denied,
 }
 
-/// A subscriber of all tables would stop at the first change of one that it lacks. So with such a publication, only an admin
-/// creates the schema.
-async fn read_access(client: &Client) -> Result<Access, Error> {
-    let may_write = ["INSERT", "UPDATE", "DELETE"].map(|right| format!("has_table_privilege(t.oid, '{right}')"));
-    let query = format!(
-        "SELECT {MAY_READ} AND {}, t.oid IS NULL AND has_schema_privilege(s.oid, 'CREATE'), \
-         s.oid IS NULL AND has_database_privilege(current_database(), 'CREATE') \
-         AND NOT EXISTS (SELECT FROM pg_publication WHERE puballtables), EXISTS (SELECT {TABLES}) {OWN_OBJECTS}",
-        may_write.join(" AND ")
-    );
-    let rows = query_rows(client, &query).await?;
-    let [may_write, may_create_table, may_create_schema, has_tables] =
-        [0, 1, 2, 3].map(|column| rows.first().and_then(|row| row.get(column)) == Some("t"));
-    Ok(if may_write {
-        Access::Write
-    } else if may_create_table {
-        Access::CreateTable
-    } else if !may_create_schema {
-        Access::Denied
-    } else if has_tables {
-        Access::CreateSchema
-    } else {
-        Access::AwaitTables
-    })
+#[derive(Clone, Copy, Debug)]
+struct Rights {
+    access: Access,
+    /// A subscriber of all tables would stop at the first change of one that it lacks. An unlogged table is not published.
+    is_published: bool,
+    is_unlogged: bool,
+    is_owner: bool,
 }
 
-/// Returns the statements that create what is missing, each with its semicolon.
-fn create(access: Access) -> String {
-    match access {
-        Access::CreateSchema => format!("CREATE SCHEMA verdict_cluster; {SCHEMA};"),
-        Access::CreateTable => format!("{SCHEMA};"),
-        Access::Write | Access::AwaitTables | Access::Denied => String::new(),
+impl Rights {
+    async fn read(client: &Client) -> Result<Self, Error> {
+        let may_write = ["INSERT", "UPDATE", "DELETE"].map(|right| format!("has_table_privilege(t.oid, '{right}')"));
+        let query = format!(
+            "SELECT {MAY_READ} AND {}, t.oid IS NULL AND has_schema_privilege(s.oid, 'CREATE'), \
+             s.oid IS NULL AND has_database_privilege(current_database(), 'CREATE'), EXISTS (SELECT {TABLES}), \
+             EXISTS (SELECT FROM pg_publication WHERE puballtables), t.relpersistence = 'u', \
+             t.oid IS NULL OR pg_has_role(t.relowner, 'USAGE') {OWN_OBJECTS}",
+            may_write.join(" AND ")
+        );
+        let rows = query_rows(client, &query).await?;
+        let [may_write, may_create_table, may_create_schema, has_tables, is_published, is_unlogged, is_owner] =
+            std::array::from_fn(|column| rows.first().and_then(|row| row.get(column)) == Some("t"));
+        let access = if may_write {
+            Access::Write
+        } else if may_create_table {
+            Access::CreateTable
+        } else if !may_create_schema {
+            Access::Denied
+        } else if has_tables {
+            Access::CreateSchema
+        } else {
+            Access::AwaitTables
+        };
+        Ok(Self { access, is_published, is_unlogged, is_owner })
+    }
+
+    fn becomes_unlogged(self) -> bool {
+        self.is_published && self.is_owner && !self.is_unlogged
+    }
+
+    /// The statements that make the table ready for a write, each with its semicolon.
+    fn prepare_table(self) -> String {
+        let create = match self.access {
+            Access::CreateSchema => format!("CREATE SCHEMA verdict_cluster; {SCHEMA}; {GRANTS};"),
+            Access::CreateTable => format!("{SCHEMA}; {GRANTS};"),
+            Access::Write | Access::AwaitTables | Access::Denied => String::new(),
+        };
+        if self.becomes_unlogged() { create + " ALTER TABLE verdict_cluster.marker SET UNLOGGED;" } else { create }
     }
 }
 
@@ -119,7 +138,7 @@ impl Database {
             "SELECT * FROM ({}) server, \
              (SELECT oid, hashtext(datname), xmin FROM pg_database WHERE datname = current_database()) own, \
              (SELECT min(oid::int8), max(oid::int8) FROM (SELECT t.oid {TABLES} AND nspname IN ('public', session_user) \
-             ORDER BY t.oid LIMIT 8) oldest) tables, (SELECT {MAY_READ} {OWN_OBJECTS}) marker",
+             ORDER BY t.oid LIMIT 8) oldest) tables, (SELECT {MAY_READ}, t.oid {OWN_OBJECTS}) marker",
             select_identity()
         );
         let rows = query_rows(client, &query).await?;
@@ -133,6 +152,7 @@ impl Database {
             named_by: number(row, own(2)).map_or(u64::MAX, |low| with_epoch(low, position.next_number)),
             oldest_tables: number(row, own(3)).zip(number(row, own(4))).map(|(first, last)| OidRange { first, last }),
             marker: if may_read { self.read_marker(client, cluster, &position).await? } else { None },
+            unread_table: number(row, own(6)).filter(|_| !may_read),
             aborted_number: None,
         });
         Ok(Some(position))
@@ -145,8 +165,8 @@ impl Database {
         server: &Position,
     ) -> Result<Option<Marker>, Error> {
         let query = format!(
-            "{WITHOUT_WAITS}; SELECT at_ms, tableoid, xmin, exact_in = tableoid, count(*) OVER () > 1 \
-             FROM verdict_cluster.marker WHERE {} AND {} ORDER BY at_ms LIMIT 1",
+            "{WITHOUT_WAITS}; SELECT at_ms, tableoid, xmin, exact_in = tableoid, count(*) OVER () > 1, \
+             (SELECT relpersistence = 'u' FROM pg_class WHERE oid = marker.tableoid) FROM verdict_cluster.marker WHERE {} AND {} ORDER BY at_ms LIMIT 1",
             self.row_name(cluster).condition(),
             is_server(server)
         );
@@ -157,7 +177,8 @@ impl Database {
                 _ => MarkerKind::Plain,
             };
             let written_by = with_epoch(number(row, 2)?, server.next_number);
-            Some(Marker { at: LogTime::from_millis(number(row, 0)?), table: number(row, 1)?, written_by, kind })
+            let at = LogTime::from_millis(number(row, 0)?);
+            Some(Marker { at, table: number(row, 1)?, written_by, kind, is_unlogged: row.get(5) == Some("t") })
         };
         Ok(query_rows(client, &query).await?.first().and_then(read))
     }
@@ -198,28 +219,30 @@ impl Database {
         setup: Setup,
     ) -> Result<Option<Contents>, Error> {
         let contents = server.contents.unwrap_or_default();
-        let access = read_access(client).await?;
-        // A dump that is being loaded creates its schemas first, and its tables and rows later.
-        let is_allowed = match access {
-            Access::Denied => {
-                let aborted_number = abort_number(client, server).await?;
-                return Ok(aborted_number.is_some().then_some(Contents { aborted_number, ..contents }));
-            }
+        let rights = Rights::read(client).await?;
+        // A dump that is being loaded creates its schemas first, then its tables and rows, and its grants last.
+        let is_allowed = match rights.access {
             Access::AwaitTables => false,
             Access::Write => contents.marker.is_some() || setup != Setup::Forbidden,
-            Access::CreateSchema => setup != Setup::Forbidden,
+            Access::CreateSchema | Access::Denied => setup != Setup::Forbidden,
             Access::CreateTable => setup == Setup::InUse,
         };
         if !is_allowed {
             return Ok(None);
         }
-        let write =
-            format!("{WITHOUT_WAITS}; {} {}", create(access), self.replace(cluster, contents.marker, server, at));
-        let written = |row: &SimpleQueryRow| {
-            let marker = Marker { at, table: number(row, 0)?, written_by: number(row, 1)?, kind: MarkerKind::Plain };
-            Some(Contents { marker: Some(marker), aborted_number: None, ..contents })
+        if rights.access == Access::Denied {
+            let aborted_number = abort_number(client, server).await?;
+            return Ok(aborted_number.is_some().then_some(Contents { aborted_number, ..contents }));
+        }
+        let replace = self.replace(cluster, contents.marker, server, at);
+        let rows = query_rows(client, &format!("{WITHOUT_WAITS}; {} {replace}", rights.prepare_table())).await?;
+        let Some((table, written_by)) = rows.first().and_then(|row| number(row, 0).zip(number(row, 1))) else {
+            return Ok(None);
         };
-        Ok(query_rows(client, &write).await?.first().and_then(written))
+        let is_unlogged = rights.is_unlogged || rights.becomes_unlogged();
+        let marker = Marker { at, table, written_by, kind: MarkerKind::Plain, is_unlogged };
+        let aborted_number = if is_unlogged { abort_number(client, server).await? } else { None };
+        Ok(Some(Contents { marker: Some(marker), unread_table: None, aborted_number, ..contents }))
     }
 
     /// Records that the database has exactly the commits that were decided up to this time. Returns false if the role may not.
@@ -230,28 +253,50 @@ impl Database {
     pub async fn record_point(&self, cluster: ClusterId, at: LogTime) -> Result<bool, NotAnswered> {
         let name = self.row_name(cluster);
         let write = async |client: &Lease| {
-            let access = read_access(client).await?;
-            if matches!(access, Access::Denied | Access::AwaitTables) {
-                return Ok(access == Access::AwaitTables);
+            let rights = Rights::read(client).await?;
+            if matches!(rights.access, Access::Denied | Access::AwaitTables) {
+                return Ok(rights.access == Access::AwaitTables);
             }
             let insert = name.insert(at, "'verdict_cluster.marker'::regclass");
             let delete = format!("DELETE FROM verdict_cluster.marker WHERE {}", name.condition());
-            client.batch_execute(&format!("{} {delete}; {insert}", create(access))).await.map(|()| true)
+            // The nodes have to read it even if the dump was loaded without owners and privileges.
+            client
+                .batch_execute(&format!("{} {delete}; {insert}; {GRANTS}", rights.prepare_table()))
+                .await
+                .map(|()| true)
         };
         self.ask(|| "can't write verdict_cluster.marker".to_owned(), write).await
     }
 
     pub(super) async fn check_marker(&self) -> Result<Option<CheckResult>, NotAnswered> {
-        let access = self.ask(|| "can't read its privileges".to_owned(), async |client| read_access(client).await);
-        Ok((access.await? == Access::Denied).then(|| CheckResult {
+        let find_remedy = async |client: &Lease| {
+            if Rights::read(client).await?.access != Access::Denied {
+                return Ok(None);
+            }
+            let rows =
+                query_rows(client, &format!("SELECT quote_ident(current_user), s.oid, t.oid {OWN_OBJECTS}")).await?;
+            Ok(rows
+                .first()
+                .map(|row| remedy(row.get(0).unwrap_or_default(), row.get(1).is_some(), row.get(2).is_some())))
+        };
+        let remedy = self.ask(|| "can't read its privileges".to_owned(), find_remedy).await?;
+        Ok(remedy.map(|remedy| CheckResult {
             setting: "verdict_cluster.marker",
             value: "not writable".to_owned(),
             severity: Severity::Warning,
-            advice:
-                "after a restore, all commits would be unclear: run `CREATE SCHEMA verdict_cluster AUTHORIZATION ROLE` \
-                     with the role of the nodes, or let that role own the table"
-                    .to_owned(),
+            advice: format!("after a restore, all commits would be unclear: run `{remedy}`"),
         }))
+    }
+}
+
+fn remedy(role: &str, has_schema: bool, has_table: bool) -> String {
+    let own_schema = format!("ALTER SCHEMA verdict_cluster OWNER TO {role}");
+    if has_table {
+        format!("{own_schema}; ALTER TABLE verdict_cluster.marker OWNER TO {role}; {GRANTS}")
+    } else if has_schema {
+        own_schema
+    } else {
+        format!("CREATE SCHEMA verdict_cluster AUTHORIZATION {role}")
     }
 }
 

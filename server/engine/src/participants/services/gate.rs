@@ -89,7 +89,7 @@ async fn check_service(group: &Group, saga: &Transaction, service: &ResourceName
     }
     let checks = &group.dispatcher.services;
     checks.suspects.lock().insert(service.clone());
-    checks.suspect_added.notify_one();
+    checks.round_asked.notify_one();
     EarlierSteps::Lost
 }
 

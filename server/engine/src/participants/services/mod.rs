@@ -62,7 +62,7 @@ pub(crate) struct ServiceChecks {
     gate_turns: Semaphore,
     /// The services in which a saga has missed one of its steps.
     suspects: Mutex<BTreeSet<ResourceName>>,
-    suspect_added: Notify,
+    pub(super) round_asked: Notify,
     /// The services that have listed no records when they were asked, as a participant without a branch table does.
     unlisted: Mutex<BTreeSet<ResourceName>>,
     /// Whether the task runs. It needs a history.
@@ -75,7 +75,7 @@ impl Default for ServiceChecks {
             calls: Arc::default(),
             gate_turns: Semaphore::new(GATED_AT_ONCE),
             suspects: Mutex::default(),
-            suspect_added: Notify::new(),
+            round_asked: Notify::new(),
             unlisted: Mutex::default(),
             is_running: std::sync::OnceLock::new(),
         }
@@ -130,7 +130,7 @@ pub(crate) async fn run(group: Arc<Group>, replica: Replica, history: Arc<dyn Hi
         }
         watches = stream::iter(reviews).buffer_unordered(REVIEWED_AT_ONCE).collect().await;
         sleep(BETWEEN_ROUNDS).await;
-        drop(timeout(ROUND_EVERY - BETWEEN_ROUNDS, checks.suspect_added.notified()).await);
+        drop(timeout(ROUND_EVERY - BETWEEN_ROUNDS, checks.round_asked.notified()).await);
     }
 }
 
@@ -148,9 +148,11 @@ impl Round<'_> {
         mut watch: Watch,
         is_due: bool,
     ) -> (ResourceName, Watch) {
+        let began_at = self.group.now();
         if is_due {
             self.check(&name, participant.contact.activity(), &mut watch).await;
         }
+        self.group.record_look(&name, began_at);
         let known = self.known(&name);
         let unlisted = &self.group.dispatcher.services.unlisted;
         if known.is_none_or(|known| known.latest.is_none()) && watch.failures > 0 {

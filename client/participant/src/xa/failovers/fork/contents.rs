@@ -25,7 +25,9 @@ pub struct Contents {
     /// None if the usual schemas have no table.
     pub oldest_tables: Option<OidRange>,
     pub marker: Option<Marker>,
-    /// Without the right to write a marker: a transaction number that the leader has rolled back. A copy from before that
+    /// The OID of the marker's table, if the agent may not read it.
+    pub unread_table: Option<u32>,
+    /// Without a marker that outlasts a crash: a transaction number that the leader has rolled back. A copy from before that
     /// gives the number to other work.
     pub aborted_number: Option<u64>,
 }
@@ -45,6 +47,8 @@ pub struct Marker {
     /// The number of the transaction that has written or loaded the row.
     pub written_by: u64,
     pub kind: MarkerKind,
+    /// Whether its table is unlogged, so that a crash or a promotion empties it.
+    pub is_unlogged: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +78,10 @@ impl Contents {
                 .marker
                 .is_some_and(|known| (known.at, known.table, known.kind) == (marker.at, marker.table, marker.kind))
         };
-        self.has_other_tables_than(former) || self.marker.filter(|marker| !is_known(marker)).is_some_and(is_loaded)
+        // The database has been in use with this marker, and an admin has only now let the agent read it.
+        let is_granted = |marker: &Marker| former.unread_table == Some(marker.table) && former.aborted_number.is_some();
+        let new_marker = self.marker.filter(|marker| !is_known(marker) && !is_granted(marker));
+        self.has_other_tables_than(former) || new_marker.is_some_and(is_loaded)
     }
 
     /// Whether a dump has been loaded, as opposed to a copy of the files.
@@ -87,7 +94,11 @@ impl Contents {
 
     /// Whether it lacks a marker that the former data had.
     pub(super) fn is_older_than(&self, former: &Self) -> bool {
-        self.marker.map(|marker| marker.at) < former.marker.map(|marker| marker.at)
+        match (self.marker, former.marker) {
+            (Some(new), Some(old)) => new.at < old.at,
+            (None, Some(old)) => !old.is_unlogged,
+            (_, None) => false,
+        }
     }
 
     /// A dump of some schemas replaces the tables and leaves the marker, which then proves nothing.

@@ -152,7 +152,8 @@ fn contents(first_table: u32, marker_s: u64, kind: MarkerKind) -> Contents {
         name_hash: 1,
         named_by: 10,
         oldest_tables: Some(OidRange { first: first_table, last: first_table + 7 }),
-        marker: Some(Marker { at: time(marker_s), table: first_table + 8, written_by: 650, kind }),
+        marker: Some(Marker { at: time(marker_s), table: first_table + 8, written_by: 650, kind, is_unlogged: false }),
+        unread_table: None,
         aborted_number: None,
     }
 }

@@ -62,7 +62,8 @@ impl<'a> Follower<'a> {
         let (last, now) = (&known.present.last, self.inquirer.group.now());
         let is_present = found.mark.is_same_server(&last.mark);
         let is_watched = known.change.as_ref().is_some_and(|change| change.watched_until.is_some());
-        if is_present && !is_watched && now.since(last.at) < MARK_EVERY_MS && !self.is_marker_due(now) {
+        let is_fresh = now.since(last.at) < MARK_EVERY_MS && self.inquirer.group.look_asked_at() < last.at;
+        if is_present && !is_watched && is_fresh && !self.is_marker_due(now) {
             return None;
         }
         match markers.read(cluster, &last.mark).await {
@@ -105,7 +106,7 @@ impl<'a> Follower<'a> {
         }
         let is_changing = identity.is_doubted || known.change.as_ref().is_some_and(|it| it.watched_until.is_some());
         let setup = match self.marking.attempt {
-            Some(Attempt { had_marker: true, .. }) => Setup::Forbidden,
+            Some(Attempt { had_marker: true, .. }) if marker.is_none() => Setup::Forbidden,
             Some(Attempt { at, .. }) if self.inquirer.group.committed_at(&self.database.name) >= at => Setup::InUse,
             _ if is_changing => Setup::Forbidden,
             _ => Setup::Quiet,

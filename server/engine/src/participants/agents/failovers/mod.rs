@@ -85,7 +85,9 @@ pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>) {
         let sight = database.sights.latest.lock().clone().filter(|_| is_swept || inquirer.group.leads());
         let cluster = inquirer.group.read(|ledger, _| ledger.cluster());
         if let Some((sight, cluster)) = sight.zip(cluster).filter(|_| database.is_in_use(&inquirer.group)) {
+            let swept_at = sight.sighting.at;
             follower.follow(cluster, sight).await;
+            inquirer.group.record_look(&database.name, swept_at);
         }
     }
 }
