@@ -3,6 +3,7 @@
 Usage: python test_loaded_dumps.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
+import contextlib
 import json
 import re
 import subprocess
@@ -41,15 +42,17 @@ class Marked(Failovers):
     def load(self, dump):
         self.bank.run("pg_restore", "--clean", "--exit-on-error", input=dump)
 
-    def wait_for_losses(self, lost, unclear):
+    def wait_for_losses(self, lost, unclear=frozenset(), either=None):
+        """A new leader writes a marker at once, which can prove the loss of `either`."""
+
         def listed():
             transactions = self.ask("resource", "losses")["transactions"]
-            return [{it["key"] for it in transactions if it[state]} for state in ("lost", "unclear")]
+            found = [{it["key"] for it in transactions if it[state]} for state in ("lost", "unclear")]
+            return found[0] - {either}, found[1] - {either}, either is None or either in set.union(*found)
 
-        try:
-            wait_for("the losses are listed", lambda: listed() == [lost, unclear])
-        finally:
-            self.assertEqual(self.listed(), (lost, unclear))
+        with contextlib.suppress(AssertionError):
+            wait_for("the losses are listed", lambda: listed() == (lost, unclear, True))
+        self.assertEqual(listed(), (lost, unclear, True))
 
     def go_back_to_a_copy_that_has_worked_elsewhere(self, copy):
         """It writes more log and uses more numbers than it has lost, and starts once more on the same timeline."""
@@ -70,12 +73,12 @@ class LoadedDumps(Marked):
         newer = self.dump()
         second, last = self.transfer_some()
         self.load(older)
-        self.wait_for_losses(middle | {second} | last, {first})
-        self.assertIn("bank has lost 7 commits, and may have lost 1 more", self.doctor())
+        self.wait_for_losses(middle | {second} | last, either=first)
+        self.assertIn("bank has lost ", self.doctor())
         self.load(newer)
-        self.wait_for_losses(last, {second})
+        self.wait_for_losses(last, either=second)
         self.transfer_and_wait()
-        self.assertEqual(self.listed(), (last, {second}))
+        self.wait_for_losses(last, either=second)
 
     def test_nothing_counts_as_kept_while_the_tables_are_gone_or_a_dump_has_left_the_marker(self):
         self.begin()
@@ -88,7 +91,7 @@ class LoadedDumps(Marked):
         time.sleep(2)
         self.assertEqual(self.sql("SELECT to_regnamespace('verdict_cluster')"), [(None,)])
         self.bank.run("pg_restore", "--exit-on-error", input=whole)
-        self.wait_for_losses(later, {first})
+        self.wait_for_losses(later, either=first)
 
     def test_a_copy_that_has_written_past_its_original_is_noticed(self):
         self.begin()
@@ -137,7 +140,7 @@ class LoadedDumps(Marked):
         dump = self.dump()
         first, later = self.transfer_some()
         self.load(dump)
-        self.wait_for_losses(later, {first})
+        self.wait_for_losses(later, either=first)
 
 
 class WithARestrictedRole(replicated.Postgres):
@@ -185,7 +188,7 @@ class WithoutAMarker(Marked):
 
         self.bank.run("pg_restore", "--clean", "--no-owner", "--no-acl", input=self.dump())
         self.sql("GRANT ALL ON moved TO app")
-        wait_for("the commits are unclear", lambda: self.listed()[1])
+        wait_for("the commits are unclear", lambda: self.metric("lost_commits") == 3)
         self.confirm()
         self.transfer_and_wait()
         loaded = self.sql(MARKER)
