@@ -56,6 +56,7 @@ pub struct Database {
     connector: Option<Connector>,
     last_login: Arc<LastLogin>,
     sightings: Arc<Mutex<failovers::Sightings>>,
+    tables: Arc<Mutex<marker::SeenTables>>,
     has_notable_sessions: Arc<AtomicBool>,
     /// Some admins revoke that, and the scan must not fail because of it.
     may_list_sessions: Arc<AtomicBool>,
@@ -72,6 +73,7 @@ impl Database {
             connector: None,
             last_login: Arc::default(),
             sightings: Arc::default(),
+            tables: Arc::default(),
             has_notable_sessions: Arc::default(),
             may_list_sessions: Arc::default(),
             is_pooled: Arc::default(),
@@ -283,10 +285,11 @@ impl XaDatabase for Database {
         let hint = if self.may_list_sessions.swap(false, Relaxed) { sessions::hint() } else { "false".to_owned() };
         let list = format!(
             "SELECT *, {hint}, has_table_privilege('pg_stat_activity', 'SELECT') \
-             AND has_function_privilege('pg_stat_get_activity(int)', 'EXECUTE') \
+             AND has_function_privilege('pg_stat_get_activity(int)', 'EXECUTE'), {} \
              FROM ({}) server LEFT JOIN (SELECT gid, transaction, prepared FROM pg_prepared_xacts \
              WHERE database = current_database() AND starts_with(gid, '{}') ORDER BY prepared LIMIT {limit}) branch ON true \
              ORDER BY prepared",
+            marker::describe_tables(),
             select_identity(),
             prefix(cluster)
         );
@@ -294,6 +297,8 @@ impl XaDatabase for Database {
         for (flag, column) in [(&self.has_notable_sessions, 3), (&self.may_list_sessions, 4)] {
             flag.store(rows.first().and_then(|row| row.get(IDENTITY_COLUMNS + column)) == Some("t"), Relaxed);
         }
+        let tables = rows.first().and_then(|row| row.get(IDENTITY_COLUMNS + 5));
+        self.tables.lock().by_last_scan = tables.unwrap_or_default().to_owned();
         let prepared = |row: &SimpleQueryRow| {
             let branch = branch_of(cluster, row.get(IDENTITY_COLUMNS)?)?;
             let (low, near) = (row.get(IDENTITY_COLUMNS + 1)?.parse().ok()?, row.get(2)?.parse().ok()?);

@@ -84,6 +84,10 @@ pub enum Setup {
 /// For a database in which branches leave no record. The leader writes its time there, and so can tell the age of a copy.
 #[tonic::async_trait]
 pub trait Markers: Send + Sync {
+    /// The mark of a scan, with the data as `last` describes it. None if scans have found other tables since the last
+    /// [`read`](Self::read). This spares an idle database the reads.
+    fn presume_unchanged(&self, scanned: &ServerMark, last: &ServerMark) -> Option<ServerMark>;
+
     /// Returns a new mark that also describes the data. `last` is the previous one.
     ///
     /// # Errors

@@ -38,6 +38,22 @@ const TABLES: &str = "FROM pg_class t JOIN pg_namespace s ON s.oid = t.relnamesp
 const OWN_OBJECTS: &str = "FROM (SELECT) one LEFT JOIN pg_namespace s ON nspname = 'verdict_cluster' \
     LEFT JOIN pg_class t ON relnamespace = s.oid AND relname = 'marker'";
 const MAY_READ: &str = "has_schema_privilege(s.oid, 'USAGE') AND has_table_privilege(t.oid, 'SELECT')";
+const USUAL_SCHEMAS: &str = "nspname IN ('public', session_user)";
+
+/// An expression whose text changes when a dump replaces the database, its oldest tables or the marker's.
+pub(super) fn describe_tables() -> String {
+    format!(
+        "(SELECT concat_ws(' ', (SELECT oid FROM pg_database WHERE datname = current_database()), \
+         (SELECT t.oid {TABLES} AND {USUAL_SCHEMAS} ORDER BY t.oid LIMIT 1), s.oid, t.relfilenode) {OWN_OBJECTS})"
+    )
+}
+
+/// The values of [`describe_tables`].
+#[derive(Debug, Default)]
+pub(super) struct SeenTables {
+    pub(super) by_last_scan: String,
+    before_last_read: String,
+}
 
 /// What the agent's role can do about the marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +153,7 @@ impl Database {
         let query = format!(
             "SELECT * FROM ({}) server, \
              (SELECT oid, hashtext(datname), xmin FROM pg_database WHERE datname = current_database()) own, \
-             (SELECT min(oid::int8), max(oid::int8) FROM (SELECT t.oid {TABLES} AND nspname IN ('public', session_user) \
+             (SELECT min(oid::int8), max(oid::int8) FROM (SELECT t.oid {TABLES} AND {USUAL_SCHEMAS} \
              ORDER BY t.oid LIMIT 8) oldest) tables, (SELECT {MAY_READ}, t.oid {OWN_OBJECTS}) marker",
             select_identity()
         );
@@ -321,9 +337,18 @@ async fn abort_number(client: &Client, server: &Position) -> Result<Option<u64>,
 
 #[tonic::async_trait]
 impl Markers for Database {
+    fn presume_unchanged(&self, scanned: &ServerMark, last: &ServerMark) -> Option<ServerMark> {
+        let tables = self.tables.lock();
+        let contents =
+            Position::from_mark(last)?.contents.filter(|_| tables.by_last_scan == tables.before_last_read)?;
+        Some(Position { contents: Some(contents), ..Position::from_mark(scanned)? }.to_mark())
+    }
+
     async fn read(&self, cluster: ClusterId, last: &ServerMark) -> Result<ServerMark, NotAnswered> {
         let what = || "can't read verdict_cluster.marker".to_owned();
+        let tables = self.tables.lock().by_last_scan.clone();
         let found = self.ask(what, async |client| self.read_contents(client, cluster).await).await?;
+        self.tables.lock().before_last_read = tables;
         let mut found = found.ok_or_else(another_server)?;
         let last = Position::from_mark(last).filter(|last| last.started_ms == found.started_ms);
         if let Some(contents) = &mut found.contents {

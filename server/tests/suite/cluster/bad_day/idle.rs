@@ -24,6 +24,8 @@ async fn postgresql_has_one_session_of_the_nodes_and_none_after_its_removal() {
     let server = start_postgres(&["log_statement=all"]).await;
     let cluster = start_cluster("postgres", server.dsn_file("bank")).await;
     cluster.wait_until("only the leader is connected", async || sessions_of_nodes(&server).await == 1).await;
+    // A new leader writes the marker once.
+    sleep(Duration::from_secs(2)).await;
     assert_rate(2.8, 2.0, async || fs::read_to_string(server.log()).unwrap().matches("statement: ").count()).await;
 
     prepare_in_postgres(&cluster, &server, dead_xid(&cluster), 3).await;

@@ -43,7 +43,7 @@ async fn after_a_switchover_only_forgotten_transactions_wait_also_under_restarte
     standby.promote().await;
     standby.client("bank").await.batch_execute(&format!("BEGIN; PREPARE TRANSACTION '{forgotten}'")).await.unwrap();
     cluster.start_nodes();
-    cluster.wait_for("the leader has found it", |it| it.logs().contains("has restarted or moved")).await;
+    cluster.wait_for("the leader has found it", |it| it.logs().contains("has restarted, moved or been restored")).await;
     assert_dead_application_is_cleared(&cluster, &standby).await;
 
     cluster.kill_nodes();

@@ -8,7 +8,7 @@ use verdict_client::with_causes;
 use verdict_participant::xa::failovers::{Markers, Setup};
 use verdict_protocol::{ClusterId, ClusterVersion, KnownServer, LogTime, LossRecord, Sighting, marker_before};
 
-use super::Follower;
+use super::{Follower, RECORD_EVERY_MS};
 use crate::group::activity::MARK_EVERY_MS;
 
 const PAUSE_AFTER_ERROR_MS: u64 = 10_000;
@@ -19,6 +19,7 @@ const MAX_FAILED_READS: u32 = 5;
 #[derive(Debug, Default)]
 pub(super) struct Marking {
     attempt: Option<Attempt>,
+    read_at: LogTime,
     failed_reads: u32,
 }
 
@@ -42,16 +43,27 @@ impl<'a> Follower<'a> {
         self.failovers.markers().filter(|_| self.inquirer.group.version() >= ClusterVersion::V9)
     }
 
-    fn is_marker_due(&self, now: LogTime) -> bool {
+    /// Whether the database has changed since the last attempt to write its marker.
+    fn is_marker_outdated(&self, now: LogTime) -> bool {
         let Some(Attempt { at, result, .. }) = self.marking.attempt else { return true };
         match result {
-            Written::Yes => now.since(at) >= MARK_EVERY_MS && self.inquirer.group.changed_at(&self.database.name) >= at,
-            Written::NotYet => now.since(at) >= MARK_EVERY_MS,
             Written::Failed => now.since(at) >= PAUSE_AFTER_ERROR_MS,
+            Written::Yes | Written::NotYet if now.since(at) < MARK_EVERY_MS => false,
+            Written::Yes | Written::NotYet => self.inquirer.group.changed_at(&self.database.name) >= at,
         }
     }
 
-    /// A later sighting of the same server, which also describes the data. None if there is nothing to do now.
+    /// Each sweep of an idle database would otherwise take two more statements.
+    fn needs_read(&self, known: &KnownServer, now: LogTime) -> bool {
+        let last_at = self.marking.read_at;
+        let is_watched = known.change.as_ref().is_some_and(|change| change.watched_until.is_some());
+        let is_doubted = self.read().1.is_some_and(|identity| identity.is_doubted);
+        let is_asked = self.inquirer.group.look_asked_at() >= last_at;
+        let is_old = now.since(last_at) >= RECORD_EVERY_MS;
+        is_watched || is_doubted || is_asked || is_old || self.is_marker_outdated(now)
+    }
+
+    /// A later sighting of the same server, which also describes the data. None if another server has answered.
     pub(super) async fn with_contents(
         &mut self,
         cluster: ClusterId,
@@ -61,14 +73,15 @@ impl<'a> Follower<'a> {
         let Some(markers) = self.markers() else { return Some(found) };
         let (last, now) = (&known.present.last, self.inquirer.group.now());
         let is_present = found.mark.is_same_server(&last.mark);
-        let is_watched = known.change.as_ref().is_some_and(|change| change.watched_until.is_some());
-        let is_fresh = now.since(last.at) < MARK_EVERY_MS && self.inquirer.group.look_asked_at() < last.at;
-        if is_present && !is_watched && is_fresh && !self.is_marker_due(now) {
-            return None;
+        if is_present
+            && !self.needs_read(known, now)
+            && let Some(mark) = markers.presume_unchanged(&found.mark, &last.mark)
+        {
+            return Some(Sighting { mark, ..found });
         }
         match markers.read(cluster, &last.mark).await {
             Ok(mark) if mark.is_same_server(&found.mark) => {
-                self.marking.failed_reads = 0;
+                (self.marking.read_at, self.marking.failed_reads) = (now, 0);
                 return Some(Sighting { mark, at: now, ..found });
             }
             Ok(_) => return None,
@@ -99,9 +112,13 @@ impl<'a> Follower<'a> {
         let (Some(mut known), Some(identity)) = self.read() else { return };
         // The review needs the marker that the copy came with.
         let is_unreviewed = known.change.as_ref().is_some_and(|change| change.reviewed_at.is_none());
-        let is_read = self.marking.failed_reads == 0 && found.mark.is_same_server(&known.present.last.mark);
+        let is_read = self.marking.failed_reads == 0
+            && self.marking.read_at == found.at
+            && found.mark.is_same_server(&known.present.last.mark);
         let marker = markers.time_in(&found.mark);
-        if is_unreviewed || !is_read || !self.is_marker_due(found.at) || marker >= Some(found.at) {
+        let is_pending = self.marking.attempt.is_some_and(|attempt| attempt.result == Written::NotYet);
+        let is_due = is_pending || self.is_marker_outdated(found.at);
+        if is_unreviewed || !is_read || !is_due || marker >= Some(found.at) {
             return;
         }
         let is_changing = identity.is_doubted || known.change.as_ref().is_some_and(|it| it.watched_until.is_some());
