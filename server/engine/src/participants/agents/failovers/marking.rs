@@ -91,11 +91,7 @@ impl<'a> Follower<'a> {
         }
         self.marking.failed_reads += 1;
         // A restore may hold a lock on the marker. The last sighting stays, to be compared with what follows.
-        if is_present {
-            Some(last.clone())
-        } else {
-            Some(found).filter(|_| self.marking.failed_reads >= MAX_FAILED_READS)
-        }
+        if is_present { Some(last.clone()) } else { (self.marking.failed_reads >= MAX_FAILED_READS).then_some(found) }
     }
 
     /// Whether the recorded server has had its data replaced since its last sighting.

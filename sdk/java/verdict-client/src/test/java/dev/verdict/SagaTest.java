@@ -43,6 +43,9 @@ class SagaTest {
 
         @Override
         public OnePhaseResponse commitOnePhase(OnePhaseRequest request) {
+            if (request.getFence()) {
+                return super.commitOnePhase(request);
+            }
             calls.add(request.getPayload().toStringUtf8());
             return OnePhaseResponse.newBuilder()
                     .setConclusion(OnePhaseResponse.Conclusion.COMMITTED).setResult(request.getPayload()).build();
