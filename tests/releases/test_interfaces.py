@@ -80,6 +80,7 @@ class Interfaces(unittest.TestCase):
         self.assertIn("tx list -o=", released)
         removed = {fact for fact in released if fact.startswith("participant --")} - {"participant --help"}
         removed.add("tx watch --xid=")
+        removed |= {f"resource losses --{flag}=" for flag in ("point", "dumped-at", "restored-at")}
         self.assertEqual(surface.lost_commands(self.machine, BINARY, released | invented), invented | removed)
 
     def test_a_removed_flag_is_refused_with_its_replacement(self):

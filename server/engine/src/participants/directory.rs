@@ -58,6 +58,10 @@ impl Participant {
     pub(crate) fn kind(&self) -> ResourceKind<'_> {
         ResourceKind::parse(&self.address)
     }
+
+    pub(super) fn speaks_json(&self) -> bool {
+        matches!(Endpoint::parse(&self.address), Endpoint::Json { .. })
+    }
 }
 
 impl Directory {

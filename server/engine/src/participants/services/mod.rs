@@ -82,10 +82,11 @@ impl Default for ServiceChecks {
     }
 }
 
-/// None if the service cannot be called now.
+/// None if the service cannot be asked for its records now.
 fn table(group: &Group, resource: &ResourceName) -> Option<Table> {
     let directory = &group.dispatcher.directory;
-    let participant = directory.get(resource)?;
+    // A request binds a new participant at that address to this cluster. A result in JSON is text, and can hold no list.
+    let participant = directory.get(resource).filter(|participant| !participant.speaks_json())?;
     directory.check_attached(&participant).ok()?;
     // The query travels as the fence of an xid with the time 0. Behind the horizon, it leaves no tombstone.
     let stamp = Stamp { horizon: LogTime::from_millis(1), ..group.stamp()? };
