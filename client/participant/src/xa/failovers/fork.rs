@@ -300,8 +300,8 @@ impl Fork {
         intact_until.map(before)
     }
 
-    /// Uses the log and the marker. `origin` is None if the branch's vote has no evidence. Returns None for a branch that was
-    /// prepared on the present server.
+    /// Decides from the log and the marker whether the database still has a commit. Returns None for a branch that was
+    /// prepared on the present server. `origin` is None if the branch's vote does not name its server.
     #[must_use]
     pub fn examine(&self, branch: &CommittedBranch, origin: Option<Origin>, trace: Trace) -> Option<Survival> {
         let by_marker = self.marker().map_or(Survival::Unclear, |marker| marker.judge(branch));
