@@ -10,6 +10,7 @@ import sys
 import time
 import unittest
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
@@ -114,6 +115,19 @@ class LostSteps(Operated):
         nodes = f"--node={','.join(self.addresses.values())}"
         command = [BINARY, "resource", "repair", nodes, "--output=json", "--", *program]
         return subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+    def test_many_sagas_that_go_on_at_once_all_wait(self):
+        self.begin()
+        self.assertTrue(self.saga("early").run())
+        dump, keys = self.dump("debit"), [f"saga {number}" for number in range(200)]
+        handles = [self.saga(key, "debit", "credit", "approval").start() for key in keys]
+        wait_for("both steps are done", lambda: all(books.issuperset(keys) for books in self.books()))
+        time.sleep(ROUND)
+        # The service keeps its stream, so that the approvals come before the leader's next look.
+        self.load("debit", dump)
+        with ThreadPoolExecutor(len(handles)) as pool:
+            list(pool.map(lambda handle: handle.approve(), handles))
+        self.wait_for_list(dict.fromkeys(keys, ("waiting", [("debit", 1)], [])))
 
     def test_a_saga_whose_step_is_undone_waits_and_the_repair_repeats_that_step(self):
         self.begin()

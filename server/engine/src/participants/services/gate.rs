@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use verdict_protocol::{
     ClusterVersion, Ledger, Phase, ResourceKind, ResourceName, RestoreStage, Xid, known_service, losses,
 };
@@ -66,16 +66,28 @@ pub(crate) async fn check_earlier_steps(group: &Group, xid: Xid) -> EarlierSteps
         return EarlierSteps::Lost;
     }
     let Some(saga) = read_saga(group, xid) else { return EarlierSteps::Trusted };
-    let Ok(_turn) = group.dispatcher.services.gate_turns.try_acquire() else { return EarlierSteps::Trusted };
     let services: BTreeSet<&ResourceName> = saga.parts.iter().map(|part| &part.resource).collect();
-    let lookups: Vec<_> = services.into_iter().map(|service| check_service(group, &saga, service)).collect();
-    let mut found = join_all(lookups).await;
+    if services.is_empty() {
+        return EarlierSteps::Trusted;
+    }
+    // All sagas that waited for a restored service go on at once, and each may have lost a step.
+    let turn = timeout(REPLY_WITHIN, group.dispatcher.services.gate_turns.acquire()).await;
+    let mut found = if turn.is_ok() {
+        let lookups: Vec<_> = services.into_iter().map(|service| check_service(group, &saga, service)).collect();
+        join_all(lookups).await
+    } else {
+        services.into_iter().map(|service| EarlierSteps::Unread(service.clone())).collect()
+    };
     if found.contains(&EarlierSteps::Lost) {
         return EarlierSteps::Lost;
     }
     found.retain(|it| *it != EarlierSteps::Trusted);
-    let is_after_restore = || group.read(|ledger, _| losses(ledger).values().any(|it| it.await_confirmation()));
-    found.pop().filter(|_| is_after_restore()).unwrap_or(EarlierSteps::Trusted)
+    found.pop().filter(|_| is_after_restore(group)).unwrap_or(EarlierSteps::Trusted)
+}
+
+fn is_after_restore(group: &Group) -> bool {
+    let is_being_listed = group.dispatcher.services.missed_at.lock().is_some_and(|at| at.elapsed() < LISTED_WITHIN);
+    is_being_listed || group.read(|ledger, _| losses(ledger).values().any(|it| it.await_confirmation()))
 }
 
 async fn check_service(group: &Group, saga: &Transaction, service: &ResourceName) -> EarlierSteps {
@@ -89,6 +101,7 @@ async fn check_service(group: &Group, saga: &Transaction, service: &ResourceName
     }
     let checks = &group.dispatcher.services;
     checks.suspects.lock().insert(service.clone());
+    *checks.missed_at.lock() = Some(Instant::now());
     checks.round_asked.notify_one();
     EarlierSteps::Lost
 }

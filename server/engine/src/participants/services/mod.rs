@@ -48,7 +48,7 @@ const BETWEEN_ROUNDS: Duration = Duration::from_millis(100);
 /// The log and the history have a piece of work at most this long after its reply.
 const RECORDED_WITHIN: Duration = Duration::from_secs(3);
 const REVIEWED_AT_ONCE: usize = 8;
-/// Sagas whose earlier steps are looked up at a time. Further ones go on, and the next round finds their losses.
+/// Sagas whose earlier steps are looked up at a time. Further ones wait for their turn.
 const GATED_AT_ONCE: usize = 16;
 /// A service that has never listed its records is asked again after a pause that doubles up to this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
@@ -62,6 +62,8 @@ pub(crate) struct ServiceChecks {
     gate_turns: Semaphore,
     /// The services in which a saga has missed one of its steps.
     suspects: Mutex<BTreeSet<ResourceName>>,
+    /// When a saga has last missed one.
+    missed_at: Mutex<Option<Instant>>,
     pub(super) round_asked: Notify,
     /// The services that have listed no records when they were asked, as a participant without a branch table does.
     unlisted: Mutex<BTreeSet<ResourceName>>,
@@ -75,6 +77,7 @@ impl Default for ServiceChecks {
             calls: Arc::default(),
             gate_turns: Semaphore::new(GATED_AT_ONCE),
             suspects: Mutex::default(),
+            missed_at: Mutex::default(),
             round_asked: Notify::new(),
             unlisted: Mutex::default(),
             is_running: std::sync::OnceLock::new(),

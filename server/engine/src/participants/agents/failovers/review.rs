@@ -301,6 +301,13 @@ impl<'a> Review<'a> {
         Ok(())
     }
 
+    fn was_prepared_on_former(&self, commit: &Commit) -> bool {
+        let former = &self.change.former.last.mark.name;
+        let mut own = commit.branches.iter().filter(|branch| branch.resource == *self.resource);
+        let is_other = *former != self.server.present.first.mark.name;
+        is_other && own.all(|branch| self.failovers.server_of(&branch.evidence).as_ref() == Some(former))
+    }
+
     /// Concludes what it can about earlier commits. Returns whether this one has to be listed.
     fn weigh(&mut self, commit: &Commit, survival: Survival) -> bool {
         let has_ended_before =
@@ -314,7 +321,13 @@ impl<'a> Review<'a> {
                 self.unclear_until = None;
                 false
             }
-            Survival::Kept => false,
+            Survival::Kept => {
+                // A new leader knows of the former server only what was logged, which may be a minute old.
+                if self.was_prepared_on_former(commit) {
+                    self.last_kept = self.last_kept.max(Some(commit.xid.begun_at().min(commit.decided_at)));
+                }
+                false
+            }
             Survival::Unclear if has_ended_before(self.complete_until()) => false,
             Survival::Unclear => {
                 self.unclear_until = self.unclear_until.or(commit.ended_at);
