@@ -74,7 +74,7 @@ def check(stack, server, broker, java):
     (server.folder / "broker.url").write_text(broker.url)
     with open(server.folder / "relay.toml", "a") as config:
         config.write(f'[broker]\nkind = "redis"\nurl_file = "broker.url"\nname = "{server.kind}"\n')
-    start(stack, [BINARY, "relay"], cwd=server.folder)
+    relay = start(stack, [BINARY, "relay"], cwd=server.folder)
 
     sdks, sent = [java, Python(server)], []
     for version, sdk in enumerate(sdks, 1):
@@ -101,7 +101,38 @@ def check(stack, server, broker, java):
         ]:
             reply = sdk.ask(do="consume", database=server.url, consumer=f"{order} {number}", order=order, **message)
             expect(reply, {"applied": applied, "handled": handled})
+    relay.terminate()
+    relay.wait()
+    check_restore(stack, server, broker)
     print(f"ok     {server.kind}")
+
+
+def check_restore(stack, server, broker):
+    """A dump is loaded under a running relay. It sends the dump's events again, and then the new ones."""
+
+    def publish(payload):
+        Python(server).ask(do="publish", database=server.url, **EVENT | {"payload": payload})
+
+    def wait_for_payloads(*expected):
+        def read():
+            return {"payloads": tuple(it["payload"] for it in read_messages(broker, server.kind)[earlier:])}
+
+        wait_until(read, {"payloads": expected})
+
+    if server.kind == "postgres":
+        dump, load = ["pg_dump", "--format=custom", server.url], ["pg_restore", "--clean", f"--dbname={server.url}"]
+    else:
+        login = ["--no-defaults", "--host=127.0.0.1", f"--port={server.login['port']}", "--user=root", "shop"]
+        dump, load = ["mariadb-dump", *login], ["mariadb", *login]
+    earlier = len(read_messages(broker, server.kind))
+    publish("dumped")
+    content = subprocess.check_output(dump)
+    start(stack, [BINARY, "relay"], cwd=server.folder)
+    publish("undone")
+    wait_for_payloads("dumped", "undone")
+    subprocess.run(load, input=content, check=True)
+    publish("new")
+    wait_for_payloads("dumped", "undone", "dumped", "new")
 
 
 def main():
