@@ -27,7 +27,7 @@ pub use raft::identity::Identity;
 pub use raft::link::{LinkError, MessageKind, PeerLink};
 pub use raft::members::{ChangeProgress, MemberChange};
 pub use raft::options::{Options, StartOptions};
-pub use raft::replica::{Applied, Replica, read_entries, since_reply};
+pub use raft::replica::{Applied, Replica, reached_peers, read_entries, since_append, since_reply};
 pub use raft::roster::Roster;
 pub use raft::section_files::{SectionFile, SectionFiles};
 pub use raft::state_machine::{DecodeError, Section, StateMachine};

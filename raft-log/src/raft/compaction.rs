@@ -1,4 +1,4 @@
-//! Limits the log in bytes; openraft's own snapshot policy counts entries, which may have any size.
+//! Limits the log in entries and in bytes. openraft's own purge ignores both bytes and peers that are catching up.
 //!
 //! ```text
 //!   log   │ purged │ snapshot_bytes │ snapshot_bytes │ …    a snapshot at each │, and a purge up to the one before
@@ -6,7 +6,12 @@
 //!
 //! Further snapshots in between limit what a restart has to apply again.
 
+use std::collections::VecDeque;
+
+use futures_util::future::join;
 use openraft_rt::watch::WatchReceiver;
+use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use super::running::Running;
 use super::state_machine::StateMachine;
@@ -16,36 +21,111 @@ const REPLAY_BYTES: u64 = 2 << 20;
 /// Snapshots write at most this many times as much as the log does.
 const MAX_AMPLIFICATION: u64 = 2;
 
-/// Takes snapshots as the log grows. Each time it has grown by [`crate::Options::snapshot_bytes`], purges it up to where it
-/// ended the time before, so that slightly slow followers still find their entries. Ends with Raft.
+/// A place in the log. There is one each time it has grown by [`crate::Options::snapshot_bytes`].
+#[derive(Clone, Copy)]
+struct Mark {
+    /// The number of entries before it.
+    entries: u64,
+    /// The bytes that this process had appended by then.
+    bytes: u64,
+}
+
+struct Compaction<'a, M: StateMachine> {
+    running: &'a Running<M>,
+    /// Oldest first, from the last one that is purged.
+    marks: Mutex<VecDeque<Mark>>,
+    /// The number of entries that Raft was asked to purge. It may do so later.
+    requested: Mutex<u64>,
+}
+
+/// Never returns while the replica exists.
 pub(crate) async fn bound_log<M: StateMachine>(running: &Running<M>) {
-    let Running { options, raft, store, snapshots, .. } = running;
-    let mut progress = running.progress.clone();
-    let mut covered = snapshots.current().and_then(|(meta, _)| meta.last_log_id);
-    let (mut purged_at, mut snapshot_at) = (0, 0);
-    loop {
-        let applied = progress.borrow_and_update().applied;
-        let appended = store.appended_bytes();
-        let must_purge = appended - purged_at >= options.snapshot_bytes;
-        let is_due = appended - snapshot_at >= REPLAY_BYTES.max(snapshots.last_written_bytes() / MAX_AMPLIFICATION);
-        if applied > covered && (must_purge || is_due && !snapshots.is_transferring()) {
-            let trigger = raft.trigger();
-            if must_purge {
-                // Raft purges only entries that a snapshot covers.
-                if let Some(covered) = covered
-                    && trigger.purge_log(covered.index).await.is_err()
-                {
+    let covered = running.snapshots.current().and_then(|(meta, _)| meta.last_log_id);
+    let first = Mark { entries: covered.map_or(0, |last| last.index + 1), bytes: 0 };
+    let compaction = Compaction { running, marks: Mutex::new([first].into()), requested: Mutex::new(0) };
+    let purging = async {
+        loop {
+            sleep(running.options.heartbeat).await;
+            compaction.purge().await;
+        }
+    };
+    join(compaction.take_snapshots(first), purging).await;
+}
+
+impl<M: StateMachine> Compaction<'_, M> {
+    /// Ends with Raft.
+    async fn take_snapshots(&self, mut mark: Mark) {
+        let Running { options, raft, store, snapshots, .. } = self.running;
+        let mut progress = self.running.progress.clone();
+        let mut snapshot_at = 0;
+        loop {
+            let entries = progress.borrow_and_update().applied.map_or(0, |applied| applied.index + 1);
+            let bytes = store.appended_bytes();
+            let needs_mark = bytes - mark.bytes >= options.snapshot_bytes;
+            let is_due = bytes - snapshot_at >= REPLAY_BYTES.max(snapshots.last_written_bytes() / MAX_AMPLIFICATION);
+            if entries > mark.entries && (needs_mark || is_due) {
+                if needs_mark {
+                    mark = Mark { entries, bytes };
+                    self.marks.lock().push_back(mark);
+                    self.purge().await;
+                }
+                if raft.trigger().snapshot().await.is_err() {
                     return;
                 }
-                (covered, purged_at) = (applied, appended);
+                snapshot_at = bytes;
             }
-            if trigger.snapshot().await.is_err() {
+            if progress.changed().await.is_err() {
                 return;
             }
-            snapshot_at = appended;
         }
-        if progress.changed().await.is_err() {
+    }
+
+    async fn purge(&self) {
+        let Running { options, raft, store, .. } = self.running;
+        let purged = store.purged().map_or(0, |last| last.index + 1).max(*self.requested.lock());
+        let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |last| last.index + 1);
+        // One mark behind, so that slightly slow followers still find their entries.
+        let by_bytes = self.marks.lock().iter().rev().nth(1).map_or(0, |mark| mark.entries).min(covered);
+        let wanted = by_bytes.max(covered.saturating_sub(options.keep_entries));
+        if wanted <= purged {
             return;
+        }
+        let overdue = self.overdue_entries().min(wanted);
+        let entries = self.first_needed(purged).map_or(wanted, |needed| needed.clamp(overdue, wanted));
+        // Each purge costs a sync, and only whole files are freed.
+        let is_batch = entries >= purged + (options.keep_entries / 4).max(1);
+        let passes_mark = self.marks.lock().iter().any(|mark| purged < mark.entries && mark.entries <= entries);
+        if is_batch || passes_mark {
+            *self.requested.lock() = entries;
+            self.forget_marks(entries);
+            // Fails only if the replica has stopped; its status shows why.
+            raft.trigger().purge_log(entries - 1).await.ok();
+        }
+    }
+
+    /// The index of the first entry that a peer still needs, and that is in the log.
+    fn first_needed(&self, purged: u64) -> Option<u64> {
+        let Running { options, snapshots, peer_logs, .. } = self.running;
+        let needed = [snapshots.loans.needed_entries(), peer_logs.needed_entries(options.election_max)].concat();
+        needed.into_iter().filter(|index| *index >= purged).min()
+    }
+
+    /// The number of entries that are purged although a peer needs them, because the disk must not fill.
+    ///
+    /// A link that is faster than the log grows carries the snapshot before the log has grown by the same size.
+    fn overdue_entries(&self) -> u64 {
+        let Running { options, store, snapshots, .. } = self.running;
+        let sections = snapshots.current().map(|(_, sections)| sections).unwrap_or_default();
+        let snapshot_size: u64 = sections.iter().map(|section| section.length).sum();
+        let max_bytes = snapshot_size.saturating_add(options.snapshot_bytes.saturating_mul(2));
+        let marks = self.marks.lock();
+        marks.iter().rfind(|mark| store.appended_bytes() - mark.bytes > max_bytes).map_or(0, |mark| mark.entries)
+    }
+
+    fn forget_marks(&self, purged: u64) {
+        let mut marks = self.marks.lock();
+        while marks.get(1).is_some_and(|next| next.entries <= purged) {
+            marks.pop_front();
         }
     }
 }

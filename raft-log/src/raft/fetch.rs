@@ -1,6 +1,6 @@
 //! Fetches missing log entries and snapshot sections from peers, and serves such requests.
 //!
-//! Requests change nothing at the peer, so late and repeated ones are harmless.
+//! Requests change no data at the peer, so late and repeated ones are harmless.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,39 +28,31 @@ const SHORT_ATTEMPTS_MS: [u64; 3] = [300, 300, 600];
 /// A slow link would use up the short attempts on each larger part of a section.
 const SHORT_REPLY_BYTES: u64 = 64 << 10;
 
-/// Serves a peer's request.
-pub(crate) async fn serve<M: StateMachine>(replica: &Running<M>, request: Fetch) -> std::io::Result<FetchReply> {
-    let store = &replica.store;
-    Ok(match request {
-        Fetch::Extent => {
-            // This comes first: entries that this node acknowledged as leader before the confirmation are then in the
-            // log that is read below.
-            let committed = replica.confirm_leadership().await.ok();
-            FetchReply::Extent(Box::new(Extent {
-                vote: store.vote(),
-                committed,
-                purged: store.purged(),
-                last: store.last().map(|last| last.index),
-                snapshot: replica.snapshots.current(),
-            }))
-        }
-        Fetch::Entries { from } => {
-            let records = store.read_encoded(from).await?;
-            match records.first() {
-                Some(first) if first.index == from => {
-                    FetchReply::Entries(records.into_iter().map(|record| record.body).collect())
-                }
-                _ => FetchReply::Gone,
-            }
-        }
-        Fetch::Section { section, offset } => {
-            // The state machine may still have it in memory.
-            if M::stays_on_disk(&section.id) && replica.snapshots.files.get(&section.id).is_none() {
-                replica.raft.trigger().snapshot().await.ok();
-            }
-            serve_section(&replica.snapshots, &section, offset).await
-        }
-    })
+/// The peer is about to copy what this names, so it is kept for the peer.
+pub(crate) async fn serve_extent<M: StateMachine>(replica: &Running<M>, peer: NodeId) -> FetchReply {
+    let Running { store, snapshots, .. } = replica;
+    // This comes first: entries that this node acknowledged as leader before the confirmation are then in the log that is
+    // read below.
+    let committed = replica.confirm_leadership().await.ok();
+    let snapshot = snapshots.current();
+    if let Some((meta, sections)) = &snapshot {
+        snapshots.loans.lend(peer, meta, sections);
+    }
+    let last = store.last().map(|last| last.index);
+    FetchReply::Extent(Box::new(Extent { vote: store.vote(), committed, purged: store.purged(), last, snapshot }))
+}
+
+pub(crate) async fn serve_entries<M: StateMachine>(
+    replica: &Running<M>,
+    peer: NodeId,
+    from: u64,
+) -> std::io::Result<FetchReply> {
+    let records = replica.store.read_encoded(from).await?;
+    if records.first().is_none_or(|first| first.index != from) {
+        return Ok(FetchReply::Gone);
+    }
+    replica.snapshots.loans.advance(peer, from);
+    Ok(FetchReply::Entries(records.into_iter().map(|record| record.body).collect()))
 }
 
 pub(crate) async fn serve_section(snapshots: &SnapshotStorage, section: &SectionInfo, offset: u64) -> FetchReply {

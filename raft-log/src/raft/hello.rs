@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -37,6 +38,8 @@ pub(crate) struct PeerLogs {
     lost: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     /// When each peer has last replied to an append, also with a refusal.
     replied_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    /// When each peer has last sent an append, as the leader.
+    appended_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     /// When their disks were last reported to be slow.
     slow_at: Arc<Mutex<Option<Instant>>>,
     /// The leadership of this node that must send them nothing now; see [`super::check_quorum`].
@@ -71,6 +74,20 @@ impl PeerLogs {
         self.replied_at.lock().get(&peer).copied()
     }
 
+    pub(crate) fn record_append(&self, peer: NodeId) {
+        self.appended_at.lock().insert(peer, Instant::now());
+    }
+
+    pub(crate) fn last_append(&self, peer: NodeId) -> Option<Instant> {
+        self.appended_at.lock().get(&peer).copied()
+    }
+
+    /// For each peer that has replied within `span`, the index of the first entry that it lacks.
+    pub(crate) fn needed_entries(&self, span: Duration) -> Vec<u64> {
+        let is_active = |peer: &NodeId| self.last_reply(*peer).is_some_and(|at| at.elapsed() <= span);
+        self.durable.lock().iter().filter(|(peer, _)| is_active(peer)).map(|(_, log)| log.up_to.index + 1).collect()
+    }
+
     pub(crate) fn set_silenced(&self, leadership: Option<Vote>) {
         *self.silenced.lock() = leadership;
     }
@@ -93,7 +110,7 @@ impl PeerLogs {
     }
 
     pub(crate) fn are_slow(&self) -> bool {
-        const RECENT: std::time::Duration = std::time::Duration::from_secs(3);
+        const RECENT: Duration = Duration::from_secs(3);
         self.slow_at.lock().is_some_and(|at| at.elapsed() < RECENT)
     }
 
@@ -103,7 +120,7 @@ impl PeerLogs {
 
     /// The peers that wait for a leader to repair their files. They reply to nobody meanwhile.
     pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
-        const RECENT: std::time::Duration = std::time::Duration::from_secs(2);
+        const RECENT: Duration = Duration::from_secs(2);
         self.lost.lock().iter().filter(|(_, at)| at.elapsed() < RECENT).map(|(peer, _)| *peer).collect()
     }
 

@@ -6,7 +6,7 @@
 //!   stopped   it was stopped, or its disk or Raft failed
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -21,13 +21,14 @@ use super::hello::PeerLogs;
 use super::identity::IdentityFile;
 use super::log_storage::LogStorage;
 use super::options::Options;
+use super::pieces::shelf::Shelf;
 use super::replica::{Applied, DynReplica};
 use super::running::Running;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
 use super::status_sender::StatusSender;
 use super::types::LogId;
-use super::{members, message_handler, upkeep};
+use super::{hello, members, message_handler, upkeep};
 use crate::runtime::watch::OrderedReceiver;
 use crate::{
     ChangeProgress, Identity, MemberChange, MembersError, MessageError, MessageKind, NodeId, Position, ProposeError,
@@ -46,6 +47,7 @@ pub(crate) struct Lifecycle<M: StateMachine> {
     pub(crate) roster: Roster,
     pub(crate) folder: IdentityFile,
     pub(crate) peer_logs: PeerLogs,
+    pub(crate) shelf: Shelf,
     pub(crate) status: OrderedReceiver<Status>,
     pub(crate) leadership: OrderedReceiver<Status>,
     /// Set when Raft runs.
@@ -199,13 +201,21 @@ impl<M: StateMachine> DynReplica for Lifecycle<M> {
         })
     }
 
+    fn reached_peers(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+        Box::pin(async move {
+            let Some(running) = self.running.get() else { return BTreeSet::new() };
+            let replies = hello::ask_peers(&self.options, &self.roster, self.store.last(), &*running.link).await;
+            replies.into_iter().filter(|(_, reply)| reply.is_ok()).map(|(peer, _)| peer).collect()
+        })
+    }
+
     fn handle_message(
         &self,
         from: NodeId,
         kind: MessageKind,
         body: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, MessageError>> {
-        Box::pin(message_handler::handle(self, from, kind, body))
+        message_handler::handle(self, from, kind, body)
     }
 
     fn change_members(&self, members: BTreeMap<NodeId, String>) -> BoxFuture<'_, Result<(), MembersError>> {

@@ -48,6 +48,8 @@ pub enum MessageKind {
     ReadIndex = 8,
     /// A node that starts asks the receiver what it knows about the node.
     Hello = 9,
+    /// A piece of a large `Append` or `PutSections`.
+    Piece = 10,
 }
 
 impl From<MessageKind> for u32 {
@@ -75,6 +77,7 @@ impl TryFrom<u32> for MessageKind {
             7 => Self::Fetch,
             8 => Self::ReadIndex,
             9 => Self::Hello,
+            10 => Self::Piece,
             other => return Err(UnknownKind(other)),
         })
     }

@@ -4,7 +4,7 @@
 //!   Replica ──► running ───────► Raft ─┬─► log_storage (log and vote) ──► files
 //!   peers ────► message_handler ─► │   ├─► applier ─► StateMachine
 //!                                      │      └─► snapshot_storage ─────► files
-//!                                      └─► network ─────────────────────► PeerLink
+//!                                      └─► network ─► pieces ───────────► PeerLink
 //!
 //!   start       open the files, repair them (request_repair), join the cluster (hello, join), start Raft
 //!   lifecycle   what the replica does before, while and after Raft runs
@@ -27,6 +27,7 @@ pub(crate) mod identity;
 mod join;
 mod lifecycle;
 pub(crate) mod link;
+mod loans;
 mod log_storage;
 pub(crate) mod members;
 mod message_handler;
@@ -34,6 +35,7 @@ mod network;
 #[cfg(test)]
 mod openraft_suite;
 pub(crate) mod options;
+mod pieces;
 pub(crate) mod replica;
 mod request_repair;
 mod retired;

@@ -2,7 +2,7 @@
 //!
 //! Appends to one peer are sent one at a time: entries that arrive while one is in transit and being flushed form the
 //! next one, which is the group commit of replication. Heartbeats, votes and snapshots are separate calls, so none of
-//! them waits for another.
+//! them waits for another. The timeouts here are those of small messages: see [`super::pieces`] for large ones.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -50,6 +50,8 @@ const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(64);
 /// How often the snapshot is offered before the transfer starts again. Enough for the timeout to reach its maximum.
 const MAX_OFFERS: usize = 12;
+/// The pause after a peer could not store a section, as with a full disk. It lasts as long as the transfer, plus this.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 
 type Sent<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -162,6 +164,7 @@ impl<M: StateMachine> PeerClient<M> {
         let mut within = FIRST_SNAPSHOT_TIMEOUT;
         for _ in 0..MAX_OFFERS {
             self.check_silence(offer.vote)?;
+            self.shared.snapshots.loans.renew(self.to);
             let sent = Instant::now();
             match self.request(MessageKind::OfferSnapshot, offer, within).await {
                 Ok(OfferReply::Done(vote)) => {
@@ -179,9 +182,10 @@ impl<M: StateMachine> PeerClient<M> {
                 Err(error) => return Err(error.into()),
                 Ok(OfferReply::Missing(ids)) => {
                     let ids = std::collections::BTreeSet::from_iter(ids);
-                    let _transfer = self.shared.snapshots.begin_transfer();
                     for section in offer.sections.iter().filter(|section| ids.contains(&section.id)) {
-                        self.send_section(offer.vote, section, &mut within).await?;
+                        if let SectionEnd::Interrupted = self.send_section(offer.vote, section, &mut within).await? {
+                            break;
+                        }
                     }
                 }
             }
@@ -194,38 +198,50 @@ impl<M: StateMachine> PeerClient<M> {
         vote: Vote,
         section: &wire::SectionInfo,
         within: &mut Duration,
-    ) -> Result<(), StreamingError<TypeConfig>> {
+    ) -> Result<SectionEnd, StreamingError<TypeConfig>> {
         let body =
             self.shared.snapshots.read_section(section).await.map_err(|e| {
                 StreamingError::Network(NetworkError::from_string(format!("section {}: {e}", section.id)))
             })?;
-        let mut offset = 0;
-        // Each iteration either sends the next chunk or ends the transfer.
+        let (mut offset, began) = (0, Instant::now());
         loop {
+            self.shared.snapshots.loans.renew(self.to);
             let end = (offset + self.shared.chunk_bytes).min(body.len());
             let chunk =
                 SectionChunk { vote, section: section.clone(), offset: offset as u64, bytes: body.slice(offset..end) };
+            let sent = Instant::now();
             let reply: ChunkReply = match self.request(MessageKind::PutSections, &chunk, *within).await {
                 Ok(reply) => reply,
-                Err(RPCError::Timeout(_)) => {
-                    // The next offer shows what the receiver still lacks.
-                    *within = (*within * 2).min(MAX_SNAPSHOT_TIMEOUT);
-                    return Ok(());
+                // The peer answers heartbeats, and the chunks before this one would be lost with the next section.
+                Err(RPCError::Timeout(_))
+                    if *within < MAX_SNAPSHOT_TIMEOUT && self.shared.peer_logs.last_reply(self.to) > Some(sent) =>
+                {
+                    *within *= 2;
+                    continue;
+                }
+                Err(RPCError::Timeout(_)) => return Ok(SectionEnd::Interrupted),
+                Err(error @ RPCError::Network(_)) => {
+                    tokio::time::sleep(REFUSAL_PAUSE + began.elapsed().min(MAX_SNAPSHOT_TIMEOUT)).await;
+                    return Err(error.into());
                 }
                 Err(error) => return Err(error.into()),
             };
             if reply.next == section.length {
-                return Ok(());
+                return Ok(SectionEnd::Stored);
             }
-            let next = usize::try_from(reply.next).unwrap_or(usize::MAX);
-            if next != end || next <= offset {
-                // The receiver lost what it had received, because it was restarted or another leader sends to it: offer
-                // the snapshot again.
-                return Ok(());
+            // The receiver may have more from an earlier attempt. It has less after a restart, or if another leader sends.
+            match usize::try_from(reply.next) {
+                Ok(next) if offset < next && next < body.len() => offset = next,
+                _ => return Ok(SectionEnd::Interrupted),
             }
-            offset = next;
         }
     }
+}
+
+enum SectionEnd {
+    Stored,
+    /// The next offer shows what the receiver still lacks.
+    Interrupted,
 }
 
 impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
@@ -265,6 +281,9 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         }
         if let Some(end) = end_of_log.filter(|end| up_to == Some(*end)) {
             self.shared.spare_followers.record_reply(self.to, end.index, sent);
+            self.shared.snapshots.loans.end(self.to);
+        } else if let Some(up_to) = up_to.filter(|_| !request.entries.is_empty()) {
+            self.shared.snapshots.loans.advance(self.to, up_to.index + 1);
         }
         Ok(reply)
     }
@@ -305,11 +324,13 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let offer = SnapshotOffer { vote, meta: snapshot.meta, sections: snapshot.snapshot.sections };
+        let loans = &self.shared.snapshots.loans;
+        loans.lend(self.to, &offer.meta, &offer.sections);
         let mut cancel = std::pin::pin!(cancel);
         tokio::select! {
             biased;
             closed = &mut cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(&offer) => sent.map(SnapshotResponse::new),
+            sent = self.send_snapshot(&offer) => sent.map(SnapshotResponse::new).inspect_err(|_| loans.end(self.to)),
         }
     }
 

@@ -58,7 +58,7 @@ pub struct Options {
     pub chunk_bytes: usize,
     /// The largest entry, in bytes.
     pub max_entry_bytes: usize,
-    /// How long a node with a damaged log asks its peers for the missing entries before it gives up.
+    /// How long a node with a damaged log looks for a leader before it gives up.
     pub repair_timeout: Duration,
 }
 

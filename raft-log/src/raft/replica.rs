@@ -1,6 +1,6 @@
 //! The public handle of a replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +61,7 @@ pub(crate) trait DynReplica: Send + Sync {
     fn record_identity(&self, identity: Identity) -> BoxFuture<'_, std::io::Result<()>>;
     fn take_snapshot(&self) -> BoxFuture<'_, ()>;
     fn log(&self) -> &LogStorage;
+    fn reached_peers(&self) -> BoxFuture<'_, BTreeSet<NodeId>>;
     fn stop(&self) -> BoxFuture<'_, ()>;
 }
 
@@ -262,4 +263,15 @@ impl std::fmt::Debug for Replica {
 #[must_use]
 pub fn since_reply(replica: &Replica, peer: NodeId) -> Option<Duration> {
     replica.inner.peer_logs().last_reply(peer).map(|at| at.elapsed())
+}
+
+/// How long ago the peer last sent the replica an append or a heartbeat.
+#[must_use]
+pub fn since_append(replica: &Replica, peer: NodeId) -> Option<Duration> {
+    replica.inner.peer_logs().last_append(peer).map(|at| at.elapsed())
+}
+
+/// Asks all peers, and returns those that reply in time for an election. Empty until the replica has joined.
+pub async fn reached_peers(replica: &Replica) -> BTreeSet<NodeId> {
+    replica.inner.reached_peers().await
 }

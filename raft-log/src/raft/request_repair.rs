@@ -17,6 +17,7 @@
 //! middle the log is still damaged, and the repair starts again.
 
 use futures_util::future::select_ok;
+use tokio::time::Instant;
 
 use super::entry_codec;
 use super::fetch::{FetchError, Leader, copy_snapshot, fetch_extents, fetch_section};
@@ -43,39 +44,42 @@ pub(crate) async fn repair_if_damaged<M: StateMachine>(
     };
     tracing::warn!(node = %options.node, %damage, "found damaged files; fetching the missing entries from the leader");
     let failed = |source| StartError::Storage { node: options.node, source };
-    let attempts = async {
-        loop {
-            if opened.snapshot_damage.is_some()
-                && complete_snapshot(options, roster, &opened.snapshots, link).await.map_err(failed)?
-            {
-                let damage = opened.snapshots.verify::<M>().await.map_err(failed)?;
-                opened.snapshot_damage = damage.or_else(|| snapshot_gap(&opened.files, &opened.snapshots));
-                if opened.snapshot_damage.is_none() && opened.files.log.damage().is_none() {
-                    return Ok(());
-                }
-            }
-            match repair_from_leader(options, roster, &mut opened, link).await {
-                Ok(()) => return Ok(()),
-                // After an error the content of the disk is unknown until the files are opened again.
-                Err(FetchError::Storage(source)) => return Err(failed(source)),
-                Err(FetchError::Files(error)) => return Err(failed(std::io::Error::other(error))),
-                Err(why) => {
-                    tracing::warn!(node = %options.node, %why, %damage, "repair failed, will retry");
-                    // The leader may be a member that this node does not know yet.
-                    let last = last_readable(&opened.files).ok().flatten();
-                    hello::ask_peers(options, roster, last, link).await;
-                    tokio::time::sleep(options.election_max).await;
-                }
+    let mut deadline = Instant::now() + options.repair_timeout;
+    loop {
+        if opened.snapshot_damage.is_some()
+            && complete_snapshot(options, roster, &opened.snapshots, link).await.map_err(failed)?
+        {
+            let damage = opened.snapshots.verify::<M>().await.map_err(failed)?;
+            opened.snapshot_damage = damage.or_else(|| snapshot_gap(&opened.files, &opened.snapshots));
+            if opened.snapshot_damage.is_none() && opened.files.log.damage().is_none() {
+                break;
             }
         }
-    };
-    tokio::time::timeout(options.repair_timeout, attempts).await.unwrap_or_else(|_| {
-        Err(StartError::Damaged(format!(
-            "node {}: {damage}. No leader could provide the missing data within {:?}: start this node again once a \
-             majority of the other nodes is running and connected",
-            options.node, options.repair_timeout
-        )))
-    })?;
+        let began = Instant::now();
+        let why = match repair_from_leader(options, roster, &mut opened, link).await {
+            Ok(()) => break,
+            // After an error the content of the disk is unknown until the files are opened again.
+            Err(FetchError::Storage(source)) => return Err(failed(source)),
+            Err(FetchError::Files(error)) => return Err(failed(std::io::Error::other(error))),
+            Err(why) => why,
+        };
+        // A copy over a narrow link takes any time, so only the search for a leader counts.
+        if !matches!(why, FetchError::NoLeader(_)) {
+            deadline += began.elapsed();
+        }
+        if Instant::now() >= deadline {
+            return Err(StartError::Damaged(format!(
+                "node {}: {damage}. No leader could provide the missing data within {:?}: start this node again once a \
+                 majority of the other nodes is running and connected",
+                options.node, options.repair_timeout
+            )));
+        }
+        tracing::warn!(node = %options.node, %why, %damage, "repair failed, will retry");
+        // The leader may be a member that this node does not know yet.
+        let last = last_readable(&opened.files).ok().flatten();
+        hello::ask_peers(options, roster, last, link).await;
+        tokio::time::sleep(options.election_max).await;
+    }
     tracing::info!(node = %options.node, "repaired the files");
     Ok(opened)
 }

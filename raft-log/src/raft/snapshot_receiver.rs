@@ -71,7 +71,7 @@ impl<M: StateMachine> SnapshotReceiver<M> {
             return Ok(OfferReply::Done(higher));
         }
         let mut transfer = self.transfer.lock().await;
-        transfer.section = None;
+        transfer.section.take_if(|(section, _)| !offer.sections.contains(section));
         let known = offer.meta.last_log_id <= self.progress.borrow_watched().applied;
         let decoded = if known {
             None
@@ -85,6 +85,7 @@ impl<M: StateMachine> SnapshotReceiver<M> {
                 Err(error) => return Err(self.stop(&error.downcast::<DecodeError>()?).await),
             }
         };
+        transfer.section = None;
         if !known {
             self.commit_own_entries(&offer).await?;
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::loans::Loans;
 use super::section_files::SectionFiles;
 use super::state_machine::{Section, StateMachine};
 use super::types::{LogId, SnapshotMeta};
@@ -40,6 +41,7 @@ pub(crate) struct SnapshotStorage {
     store: Arc<Mutex<Option<SnapshotStore>>>,
     state: Arc<Mutex<State>>,
     pub(crate) files: SectionFiles,
+    pub(crate) loans: Loans,
 }
 
 #[derive(Default)]
@@ -50,8 +52,6 @@ struct State {
     /// The last entry of that snapshot.
     incoming_until: Option<LogId>,
     last_written_bytes: u64,
-    /// Each transfer to a peer holds a clone.
-    transfers: Arc<()>,
 }
 
 impl SnapshotStorage {
@@ -62,7 +62,12 @@ impl SnapshotStorage {
     pub(crate) fn new(store: SnapshotStore, files: SectionFiles) -> io::Result<Self> {
         let current = store.current().map(read_manifest).transpose()?;
         let state = State { current, ..State::default() };
-        Ok(Self { store: Arc::new(Mutex::new(Some(store))), state: Arc::new(Mutex::new(state)), files })
+        Ok(Self {
+            store: Arc::new(Mutex::new(Some(store))),
+            state: Arc::new(Mutex::new(state)),
+            files,
+            loans: Loans::default(),
+        })
     }
 
     async fn with_store<T: Send + 'static>(
@@ -206,16 +211,6 @@ impl SnapshotStorage {
         self.set_current(meta, made).await
     }
 
-    /// Marks a transfer to a peer until the result is dropped.
-    pub(crate) fn begin_transfer(&self) -> Arc<()> {
-        Arc::clone(&self.state.lock().transfers)
-    }
-
-    /// Whether sections are being sent. A new snapshot would remove some of them, and the transfer would begin again.
-    pub(crate) fn is_transferring(&self) -> bool {
-        Arc::strong_count(&self.state.lock().transfers) > 1
-    }
-
     /// The size of the sections that were new in the last snapshot that this process took.
     pub(crate) fn last_written_bytes(&self) -> u64 {
         self.state.lock().last_written_bytes
@@ -227,6 +222,7 @@ impl SnapshotStorage {
         let manifest = Manifest { meta: encoded, sections: stored_sections(&sections)? };
         let state = Arc::clone(&self.state);
         let files = self.files.clone();
+        let loans = self.loans.clone();
         self.with_store(move |store| {
             // Checked under the store's lock, so that no other call replaces the snapshot between the check and the
             // commit.
@@ -245,6 +241,7 @@ impl SnapshotStorage {
                 state.current = Some((meta, sections));
                 keep.extend_from_slice(&state.incoming);
             }
+            keep.extend(loans.sections().iter().flat_map(stored_section));
             // The new snapshot is already in effect. The next call tries again to remove what is left.
             if let Err(error) = store.remove_unreferenced(&keep) {
                 tracing::warn!(%error, "could not remove old snapshot sections, will retry after the next snapshot");

@@ -23,6 +23,8 @@ use super::lifecycle::{JoinReporter, Lifecycle, VoteGuard, first_status};
 use super::log_storage::LogStorage;
 use super::network::PeerClients;
 use super::options::{Options, StartOptions};
+use super::pieces::PiecewiseLink;
+use super::pieces::shelf::Shelf;
 use super::replica::DynReplica;
 use super::request_repair;
 use super::running::{Raft, Running, publish_status};
@@ -57,6 +59,7 @@ pub(crate) async fn start<M: StateMachine>(
     link: Arc<dyn PeerLink>,
 ) -> Result<Arc<dyn DynReplica>, StartError> {
     options.check()?;
+    let link: Arc<dyn PeerLink> = Arc::new(PiecewiseLink::new(link, &options));
     let storage = |source: io::Error| StartError::Storage { node: options.node, source };
     let StartOptions { roster, strict, trust_folder, files } = start;
     // First, because the other files of an interrupted restore may look damaged.
@@ -109,6 +112,7 @@ pub(crate) async fn start<M: StateMachine>(
         store,
         snapshots: opened.snapshots,
         peer_logs,
+        shelf: Shelf::default(),
         status,
         running,
         vote_guard,
@@ -349,9 +353,8 @@ fn config(options: &Options) -> Config {
         election_timeout_min: millis(options.election_min),
         election_timeout_max: millis(options.election_max),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_every),
-        max_in_snapshot_log_to_keep: options.keep_entries,
-        // Each purge costs a sync, and only whole files are freed.
-        purge_batch_size: (options.keep_entries / 4).max(1),
+        // See `compaction`.
+        max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // The commit index is not stored, so a restarted leader must be elected again.
         enable_leader_restore: Some(false),

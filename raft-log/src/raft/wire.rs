@@ -178,6 +178,21 @@ pub(crate) enum Fetch {
     Entries { from: u64 },
     /// A chunk of a section of the snapshot that the extent contained.
     Section { section: SectionInfo, offset: u64 },
+    /// A piece of a reply that was shelved.
+    Piece { label: Label, offset: u64, length: u64 },
+}
+
+/// Adds to an encoded [`Fetch`] that a longer reply must be shelved. Release 0.1.5 does not send this, and ignores it.
+pub(crate) fn limit_reply(request: &[u8], bytes: usize) -> Result<Bytes, WireError> {
+    let mut body = BytesMut::from(request);
+    postcard::to_extend(&Some(bytes as u64), &mut body)?;
+    Ok(body.freeze())
+}
+
+/// Also returns the limit of the reply.
+pub(crate) fn decode_fetch(body: &[u8]) -> Result<(Fetch, Option<u64>), WireError> {
+    let (request, rest) = postcard::take_from_bytes(versioned(body)?)?;
+    Ok((request, take_or_default(rest)?.0))
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -188,6 +203,49 @@ pub(crate) enum FetchReply {
     Section(Bytes),
     /// The requested data no longer exists: ask for the extent again.
     Gone,
+    /// The encoded reply exceeds the limit: fetch its pieces.
+    Shelved(Label),
+    Piece(Bytes),
+}
+
+/// Names a message that moves in pieces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Label {
+    number: u64,
+    pub(crate) length: u64,
+    checksum: u32,
+}
+
+impl Label {
+    pub(crate) fn new(number: u64, body: &[u8]) -> Self {
+        Self { number, length: body.len() as u64, checksum: crc32c::crc32c(body) }
+    }
+
+    pub(crate) fn is_of(self, body: &[u8]) -> bool {
+        self == Self::new(self.number, body)
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Piece {
+    Put {
+        label: Label,
+        offset: u64,
+        bytes: Bytes,
+    },
+    /// All pieces have arrived: handle them as a message of this kind.
+    Handle {
+        label: Label,
+        kind: u32,
+    },
+}
+
+/// A refusal is a reply, which tells it from that of a node that does not know pieces.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum PieceReply {
+    /// With the reply to the whole message, or empty for a `Put`.
+    Done(Bytes),
+    Refused(String),
 }
 
 /// What a node can provide.

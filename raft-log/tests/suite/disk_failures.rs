@@ -207,3 +207,27 @@ async fn a_leader_whose_disk_hangs_is_replaced_without_a_handover() {
     drop(tokio::time::timeout(Duration::from_secs(1), hanging.propose(Bytes::from_static(b"hangs"))).await);
     leader(&replicas).await.propose(Bytes::from_static(b"without it")).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_for_a_full_disk_is_repeated_only_after_a_pause() {
+    let (mut cluster, node) = filled(|options| (options.snapshot_every, options.keep_entries) = (20, 5), 1).await;
+    cluster.stop(node).await;
+    let leads = leader(&cluster.others(node)).await;
+    for _ in 0..60 {
+        leads.propose(Bytes::from(vec![7; 500])).await.unwrap();
+    }
+    status_where(&leads, "only the end of the log", |s| s.purged.is_some_and(|at| at.index > 30)).await;
+    disk(&cluster, node).set_room(Some(5_000));
+    cluster.restart(node).await;
+    let offers = || cluster.net.sent_by(leads.status().node, MessageKind::OfferSnapshot);
+    while cluster.net.sent_by(leads.status().node, MessageKind::PutSections) == 0 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let (before, began) = (offers(), tokio::time::Instant::now());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(offers() - before <= began.elapsed().as_secs(), "{} offers in {:?}", offers() - before, began.elapsed());
+    assert!(cluster.entries(node).len() < 60, "the disk is not full");
+    disk(&cluster, node).set_room(None);
+    cluster.wait_until_equal().await;
+    cluster.end().await;
+}
