@@ -5,7 +5,10 @@ use std::{error::Error as _, future::Future, time::Duration};
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, transport::Channel};
-use verdict_client::wire::{CallerTrace, FromWire, ToWire, code_name};
+use verdict_client::{
+    CheckedChannel, check_replies,
+    wire::{CallerTrace, FromWire, ToWire, code_name},
+};
 use verdict_proto::v1::{self, cluster_client::ClusterClient, participant_client::ParticipantClient};
 use verdict_types::{BranchId, Conclusion, ResourceName, Xid};
 
@@ -16,7 +19,7 @@ use super::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle,
 pub struct RemoteParticipant {
     resource: ResourceName,
     address: String,
-    channel: Channel,
+    channel: CheckedChannel,
     timeout: Duration,
     traces: TraceSampling,
 }
@@ -25,7 +28,13 @@ impl RemoteParticipant {
     /// Makes a client for the participant `resource`. `address` is for error messages. Calls fail after `timeout`.
     #[must_use]
     pub fn new(resource: ResourceName, address: impl Into<String>, channel: Channel, timeout: Duration) -> Self {
-        Self { resource, address: address.into(), channel, timeout, traces: TraceSampling::default() }
+        Self {
+            resource,
+            address: address.into(),
+            channel: check_replies(channel),
+            timeout,
+            traces: TraceSampling::default(),
+        }
     }
 
     /// Sends the header `traceparent` with the calls of these transactions.
@@ -39,7 +48,7 @@ impl RemoteParticipant {
         name: &str,
         xid: Option<Xid>,
         message: M,
-        send: impl FnOnce(ParticipantClient<Channel>, Request<M>) -> F,
+        send: impl FnOnce(ParticipantClient<CheckedChannel>, Request<M>) -> F,
     ) -> Result<T, NotAnswered>
     where
         F: Future<Output = Result<Response<R>, Status>>,

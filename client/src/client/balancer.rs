@@ -4,13 +4,13 @@ use std::{future::Future, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, Status};
 
 use super::{
     call::Caller,
     error::{CallError, ErrorClass, classify},
 };
-use crate::wire;
+use crate::{CheckedChannel, wire};
 
 /// Connections in quick succession. A random choice among three nodes misses the leader in one of 650 such rounds.
 const DIALS_PER_ROUND: u32 = 16;
@@ -72,13 +72,13 @@ impl Caller {
         &self,
         deadline: Duration,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
+        send: impl Fn(CheckedChannel, Request<M>) -> F,
     ) -> Result<R, CallError> {
         let message = &message;
         let send = &send;
         // How many replies in a row have come from followers behind a balancer, and the last one's addresses.
         let misses = &Mutex::new((0_u32, String::new(), String::new()));
-        let attempt = |node: &str, mut channel: Channel, max_wait| {
+        let attempt = |node: &str, mut channel: CheckedChannel, max_wait| {
             let node = node.to_owned();
             async move {
                 loop {

@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use tonic::{
     Request, Response, Status,
     metadata::{Ascii, MetadataValue},
-    transport::Channel,
 };
 use verdict_types::Xid;
 
@@ -30,7 +29,10 @@ use super::{
     routes::Routes,
     window::Windows,
 };
-use crate::wire::{self, CallerTrace, WireError};
+use crate::{
+    CheckedChannel,
+    wire::{self, CallerTrace, WireError},
+};
 
 /// Sends the calls of one [`Verdict`](super::Verdict) handle and of its clones.
 #[derive(Debug)]
@@ -165,7 +167,7 @@ impl Caller {
     }
 
     /// The configured nodes in turn: `number` grows by one to get the next node.
-    pub(super) fn node(&self, number: u64, failures: u32) -> (String, Channel) {
+    pub(super) fn node(&self, number: u64, failures: u32) -> (String, CheckedChannel) {
         self.state().routes.nth(number, failures)
     }
 
@@ -183,7 +185,7 @@ impl Caller {
         &self,
         deadline: Duration,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> F + Sync,
+        send: impl Fn(CheckedChannel, Request<M>) -> F + Sync,
         read: impl Fn(R) -> Result<T, NoAnswer> + Sync,
     ) -> Result<T, CallError>
     where
@@ -201,7 +203,7 @@ impl Caller {
         unsent: Option<Xid>,
         deadline: Duration,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> F + Sync,
+        send: impl Fn(CheckedChannel, Request<M>) -> F + Sync,
         read: impl Fn(R) -> Result<T, NoAnswer> + Sync,
     ) -> Result<T, CallError>
     where
@@ -222,7 +224,7 @@ impl Caller {
         &'a self,
         deadline: Duration,
         unsent: Option<Xid>,
-        attempt: &'a (dyn Fn(&str, Channel, Duration) -> ErasedReply<'reply> + Sync),
+        attempt: &'a (dyn Fn(&str, CheckedChannel, Duration) -> ErasedReply<'reply> + Sync),
         read: &'a (dyn Fn(Erased) -> Result<Erased, NoAnswer> + Sync),
     ) -> BoxFuture<'a, Result<Erased, CallError>> {
         Box::pin(self.retry(Instant::now(), deadline, None, unsent, attempt, read))
@@ -249,13 +251,13 @@ impl Caller {
         let unsent = if is_sent.swap(true, Relaxed) { None } else { xid };
         // A call in a stream has no headers.
         let multiplexer = CallerTrace::current().is_none().then_some(&self.multiplexer);
-        let attempt = |node: &str, channel: Channel, max_wait| match multiplexer.and_then(|it| it.start(node, &message))
-        {
-            Some(call) => call.reply().left_future(),
-            None => {
-                self.send_single(node.to_owned(), channel, self.timed_request(message.clone(), max_wait)).right_future()
-            }
-        };
+        let attempt =
+            |node: &str, channel: CheckedChannel, max_wait| match multiplexer.and_then(|it| it.start(node, &message)) {
+                Some(call) => call.reply().left_future(),
+                None => self
+                    .send_single(node.to_owned(), channel, self.timed_request(message.clone(), max_wait))
+                    .right_future(),
+            };
         let result = self.retry(start, deadline, slot, unsent, attempt, read).await;
         if result.as_ref().is_err_and(CallError::is_misdated) {
             is_sent.store(false, Relaxed);
@@ -267,7 +269,7 @@ impl Caller {
     async fn send_single<M: Multiplexed>(
         &self,
         node: String,
-        channel: Channel,
+        channel: CheckedChannel,
         request: Request<M>,
     ) -> Result<Response<M::Reply>, Status> {
         let reply = M::send_single(channel.clone(), request).await?;

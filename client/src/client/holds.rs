@@ -14,12 +14,14 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 use verdict_proto::v1::{HoldRequest, holds_client::HoldsClient};
 use verdict_types::Xid;
 
 use super::call::Caller;
-use crate::wire::{self, ToWire as _};
+use crate::{
+    CheckedChannel,
+    wire::{self, ToWire as _},
+};
 
 /// The time before the first hold, and between two.
 const HOLD_EVERY: Duration = Duration::from_millis(400);
@@ -36,7 +38,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Holds {
     table: Mutex<Table>,
-    channels: Mutex<BTreeMap<String, Channel>>,
+    channels: Mutex<BTreeMap<String, CheckedChannel>>,
     /// Until when overloaded nodes want no holds.
     pauses: Mutex<BTreeMap<String, Instant>>,
     balancers: Mutex<BTreeMap<String, Balancer>>,
@@ -228,7 +230,7 @@ async fn redial(caller: Arc<Caller>, node: String, xids: Vec<Bytes>) {
 }
 
 /// Returns whether it got the first reply of a balancer since the last hold.
-async fn send_hold(caller: Arc<Caller>, node: String, channel: Channel, xids: Vec<Bytes>) -> bool {
+async fn send_hold(caller: Arc<Caller>, node: String, channel: CheckedChannel, xids: Vec<Bytes>) -> bool {
     let request = caller.timed_request(HoldRequest { xids }, CALL_TIMEOUT);
     let sent_at = Instant::now();
     let pause_ms = match timeout(CALL_TIMEOUT, HoldsClient::new(channel).hold(request)).await {

@@ -17,11 +17,13 @@ use futures_util::{FutureExt as _, future::BoxFuture, stream};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{sync::oneshot, time::timeout};
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, Status};
 use verdict_proto::v1::{
     self, CallFrame, MultiplexedCall, ReplyFrame, branches_client::BranchesClient, multiplexed_call::Method,
     multiplexer_client::MultiplexerClient, transactions_client::TransactionsClient,
 };
+
+use crate::CheckedChannel;
 
 /// A stream is opened after this many single calls to a node. For fewer it would not pay.
 const OPEN_AFTER_CALLS: u32 = 32;
@@ -41,7 +43,7 @@ pub(super) trait Multiplexed: Message + Clone + 'static {
     type Reply: Message + Default;
 
     fn send_single(
-        channel: Channel,
+        channel: CheckedChannel,
         request: Request<Self>,
     ) -> BoxFuture<'static, Result<Response<Self::Reply>, Status>>;
 }
@@ -53,7 +55,7 @@ macro_rules! multiplexed {
             type Reply = v1::$reply;
 
             fn send_single(
-                channel: Channel,
+                channel: CheckedChannel,
                 request: Request<Self>,
             ) -> BoxFuture<'static, Result<Response<v1::$reply>, Status>> {
                 async move { $client::new(channel).$send(request).await }.boxed()
@@ -185,7 +187,7 @@ impl StreamState {
 impl CallStream {
     /// Opens the stream with the metadata of `request`, and passes replies to their calls until it ends. `observe` sees
     /// each frame first.
-    pub(super) async fn run(self, channel: Channel, request: Request<()>, observe: impl Fn(&ReplyFrame)) {
+    pub(super) async fn run(self, channel: CheckedChannel, request: Request<()>, observe: impl Fn(&ReplyFrame)) {
         let state = Arc::clone(&self.0);
         let frames = stream::poll_fn(move |context| state.lock().poll_frame(context));
         let reading = async {

@@ -7,13 +7,13 @@ use tokio::{
     sync::oneshot,
     time::{Instant, sleep, timeout},
 };
-use tonic::transport::Channel;
 use verdict_proto::v1::{ClusterStatusRequest, operator_client::OperatorClient};
 
 use super::{
     call::Caller,
     error::{ErrorClass, classify},
 };
+use crate::CheckedChannel;
 
 /// How long an attempt waits before its node is probed, and the time between two probes. Above the default attempt timeout.
 const PROBE_EVERY: Duration = Duration::from_millis(600);
@@ -42,7 +42,7 @@ pub(super) struct Probe {
 
 impl Caller {
     /// The node for the next attempt. Suspected nodes are probed meanwhile, so that no call has to find out if they are back.
-    pub(super) fn pick(&self, now: Instant) -> (String, Channel) {
+    pub(super) fn pick(&self, now: Instant) -> (String, CheckedChannel) {
         let (picked, suspects) = {
             let routes = &mut self.state().routes;
             (routes.pick(), routes.take_due_suspects(now))
@@ -57,7 +57,7 @@ impl Caller {
     pub(super) async fn until_failed(
         &self,
         node: &str,
-        channel: &Channel,
+        channel: &CheckedChannel,
         needs_service: bool,
         failed_probes: u32,
     ) -> Health {
@@ -71,7 +71,7 @@ impl Caller {
         }
     }
 
-    fn probe(&self, node: &str, channel: Channel) -> Probe {
+    fn probe(&self, node: &str, channel: CheckedChannel) -> Probe {
         let mut state = self.state();
         let mut of_removed_node = None;
         let latest = state.routes.latest_probe(node).unwrap_or(&mut of_removed_node);

@@ -3,7 +3,7 @@
 use std::{future::Future, pin::pin, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Response, Status, transport::Channel};
+use tonic::{Code, Response, Status};
 use verdict_types::Xid;
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
     probe::Health,
     window::Slot,
 };
-use crate::wire;
+use crate::{CheckedChannel, wire};
 
 /// How long an attempt can last while its node answers other calls, in attempt timeouts. If the call or its reply was
 /// lost, it is sent again only after this time.
@@ -27,7 +27,7 @@ impl Caller {
         deadline: Duration,
         slot: Option<Slot>,
         unsent: Option<Xid>,
-        attempt: impl Fn(&str, Channel, Duration) -> F,
+        attempt: impl Fn(&str, CheckedChannel, Duration) -> F,
         read: impl Fn(R) -> Result<T, NoAnswer>,
     ) -> Result<T, CallError> {
         let mut attempts = 0;

@@ -7,13 +7,13 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::{
     options::{Options, OptionsError},
     probe::{Health, Probe},
 };
-use crate::{Connector, Server};
+use crate::{CheckedChannel, Connector, Server, check_replies};
 
 /// How often a suspected node is probed. An election takes about as long, so the other nodes know the new leader by then.
 const SUSPICION: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const MAX_LEARNT: usize = 16;
 #[derive(Debug)]
 struct Node {
     address: String,
-    channel: Channel,
+    channel: CheckedChannel,
     suspected_at: Option<Instant>,
     last_answer: Option<Instant>,
     /// When it is probed next, if it is suspected.
@@ -96,6 +96,7 @@ impl Routes {
             return None;
         }
         let channel = self.connector.connect(&endpoint(&address, self.connect_timeout)?, Server::AnyNode);
+        let channel = check_replies(channel);
         Some(Node {
             address,
             channel,
@@ -108,7 +109,7 @@ impl Routes {
     }
 
     /// A connection that no other call uses.
-    pub(super) fn dial(&self, address: &str) -> Option<Channel> {
+    pub(super) fn dial(&self, address: &str) -> Option<CheckedChannel> {
         self.node(address).map(|node| node.channel)
     }
 
@@ -148,7 +149,7 @@ impl Routes {
 
     /// The configured nodes in turn, and the learnt ones too if a configured address is not a member's, or after each
     /// has failed.
-    pub(super) fn nth(&self, number: u64, failures: u32) -> (String, Channel) {
+    pub(super) fn nth(&self, number: u64, failures: u32) -> (String, CheckedChannel) {
         let is_member = |node: &Node| self.members.split(',').any(|address| address == node.address);
         let is_current = self.members.is_empty() || self.nodes[..self.configured].iter().all(is_member);
         let count = if is_current && failures < self.configured() { self.configured } else { self.nodes.len() };
@@ -158,7 +159,7 @@ impl Routes {
     }
 
     /// The node for the next attempt.
-    pub(super) fn pick(&self) -> (String, Channel) {
+    pub(super) fn pick(&self) -> (String, CheckedChannel) {
         let node = &self.nodes[self.picked()];
         (node.address.clone(), node.channel.clone())
     }
@@ -208,7 +209,7 @@ impl Routes {
     }
 
     /// The suspected nodes that are to be probed now.
-    pub(super) fn take_due_suspects(&mut self, now: Instant) -> Vec<(String, Channel)> {
+    pub(super) fn take_due_suspects(&mut self, now: Instant) -> Vec<(String, CheckedChannel)> {
         let due = self.nodes.iter_mut().filter(|node| node.is_suspected() && !node.is_spared && node.probe_at <= now);
         due.map(|node| {
             node.probe_at = now + SUSPICION;
@@ -240,7 +241,7 @@ impl Routes {
     }
 
     /// Gives `channels` one further connection to each node, and no others.
-    pub(super) fn connect_to_all(&self, channels: &mut BTreeMap<String, Channel>) {
+    pub(super) fn connect_to_all(&self, channels: &mut BTreeMap<String, CheckedChannel>) {
         channels.retain(|address, _| self.index(address).is_some());
         for Node { address, .. } in &self.nodes {
             if !channels.contains_key(address) {

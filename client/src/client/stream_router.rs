@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-use tonic::{Request, Status, transport::Channel};
+use tonic::{Request, Status};
 use verdict_proto::v1::{ClusterStatusRequest, operator_client::OperatorClient};
 
 use super::{
@@ -13,6 +13,7 @@ use super::{
     call::Caller,
     error::{ErrorClass, classify},
 };
+use crate::CheckedChannel;
 
 /// How often the owner of a stream asks for the members, which a stream names only at its start.
 pub(super) const ASK_MEMBERS_EVERY: Duration = Duration::from_secs(5);
@@ -46,7 +47,7 @@ impl Verdict {
 impl StreamRouter {
     /// The node to open a stream to: its address and the connection.
     #[must_use]
-    pub fn next_node(&self) -> (String, Channel) {
+    pub fn next_node(&self) -> (String, CheckedChannel) {
         let picked = self.caller.pick(Instant::now());
         let search = self.search.lock();
         let balancer = search.address.as_ref().filter(|address| search.is_dialing || **address == picked.0);

@@ -1,5 +1,7 @@
 //! [`Connector`]: opens connections, plain or with TLS.
 
+#[cfg(not(madsim))]
+mod checked;
 #[cfg_attr(madsim, path = "simulated.rs")]
 mod network;
 

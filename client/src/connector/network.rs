@@ -9,6 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::{Channel, Endpoint};
 
 use super::Server;
+#[doc(hidden)]
+pub use super::checked::{CheckedChannel, check_replies};
 use crate::tls::{Tls, Trust};
 
 /// Opens connections: plain ones by default, or with [`Tls`](crate::tls::Tls) or [`Trust`](crate::tls::Trust).

@@ -4,6 +4,14 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Server;
 
+/// The simulation encodes no status.
+pub type CheckedChannel = Channel;
+
+#[must_use]
+pub fn check_replies(channel: Channel) -> CheckedChannel {
+    channel
+}
+
 /// Opens plain connections.
 #[derive(Clone, Debug, Default)]
 pub struct Connector {}

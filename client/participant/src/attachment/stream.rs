@@ -12,7 +12,7 @@ use tokio::{
     sync::{Semaphore, mpsc},
     time::{Instant, sleep_until, timeout},
 };
-use tonic::{Status, Streaming, transport::Channel};
+use tonic::{Status, Streaming};
 use verdict_client::StreamRouter;
 use verdict_proto::v1::{self, ask, branches_client::BranchesClient, reply};
 
@@ -78,7 +78,7 @@ impl ParticipantStream {
     pub(super) async fn open(
         dispatcher: &Arc<Dispatcher>,
         router: &StreamRouter,
-        channel: Channel,
+        channel: verdict_client::CheckedChannel,
         within: Duration,
     ) -> Result<(Self, u64), Status> {
         let granted = dispatcher.options.in_flight.clamp(1, MAX_CREDIT);

@@ -30,7 +30,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming, transport::Channel};
+use tonic::{Status, Streaming};
+use verdict_client::{CheckedChannel, check_replies};
 use verdict_proto::peer::v1::{ForwardReply, Frame, Message, frame::Body, peer_client::PeerClient};
 use verdict_protocol::ClusterVersion;
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink, Roster};
@@ -88,7 +89,7 @@ pub(super) struct Connections {
 #[derive(Debug)]
 pub(super) struct Connection {
     node: NodeId,
-    client: PeerClient<Channel>,
+    client: PeerClient<CheckedChannel>,
     stream: Mutex<Option<Stream>>,
     last_id: AtomicU64,
     clocks: Arc<PeerClocks>,
@@ -151,8 +152,8 @@ impl GrpcPeers {
         let endpoint = verdict_client::endpoint(address, CONNECT_TIMEOUT)
             .ok_or_else(|| LinkError::Unreachable(format!("{address:?} is no address: write host:port")))?;
         let connection = || {
-            let client =
-                PeerClient::new(self.transport.connect(node, &endpoint)).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let client = PeerClient::new(check_replies(self.transport.connect(node, &endpoint)))
+                .max_decoding_message_size(MAX_MESSAGE_BYTES);
             let stream = Mutex::default();
             let last_id = AtomicU64::new(0);
             let clocks = Arc::clone(&self.clocks);
@@ -206,7 +207,9 @@ impl PeerLink for GrpcPeers {
                     MessageKind::Append | MessageKind::ReadIndex if is_small => {
                         peer.urgent.call_on_stream(message, &self.tasks).await
                     }
-                    MessageKind::Append | MessageKind::ReadIndex => peer.entries.call(message).await,
+                    MessageKind::Append | MessageKind::ReadIndex | MessageKind::Piece => {
+                        peer.entries.call(message).await
+                    }
                     MessageKind::Vote | MessageKind::PreVote | MessageKind::TransferLeader | MessageKind::Hello => {
                         peer.urgent.call(message).await
                     }

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
-use verdict_client::{Outcome, ResourceName, Transaction};
+use verdict_client::{Options, Outcome, ResourceName, Transaction, Verdict};
 use verdict_engine::{GrpcTransport, ParticipantAddress, Transport};
-use verdict_participant::ResourceManager;
+use verdict_participant::{RemoteParticipant, ResourceManager};
 use verdict_raft_log::{NodeId, PeerLink};
 
-use crate::support::{Cluster, LocalNode, RESOURCES, commit, name};
+use crate::support::{Cluster, LocalNode, MAX_WAIT, RESOURCES, commit, name};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_retry_against_an_absent_participant_append_nothing_and_do_not_delay_others() {
@@ -154,4 +154,21 @@ async fn a_leader_that_reaches_no_participant_transfers_its_leadership() {
         assert!(began.elapsed() < Duration::from_secs(15), "{aborted} commits were aborted");
     }
     assert_ne!(leader().await, Some(isolated));
+}
+
+/// Nodes, participants and clients all read replies through the same kind of channel.
+#[tokio::test]
+async fn details_that_are_not_base64_leave_the_status_readable() {
+    let status = [("grpc-status", "3"), ("grpc-message", "no"), ("grpc-status-details-bin", "not Base64!")];
+    let reply = move || async move { ([("content-type", "application/grpc")], status) };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(reply)).into_future());
+
+    let channel = verdict_client::endpoint(&address, MAX_WAIT).unwrap().connect_lazy();
+    let participant = RemoteParticipant::new(name("seats"), &address, channel, MAX_WAIT);
+    let error = participant.recover(1).await.unwrap_err();
+    assert!(error.to_string().contains("answered Recover with an error (INVALID_ARGUMENT)"), "{error}");
+    let client = Verdict::new(Options::new([address])).unwrap().with_deadline(Duration::from_secs(1));
+    assert!(client.cluster_status().await.is_err());
 }
