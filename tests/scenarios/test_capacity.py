@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 import unittest
+import urllib.error
 import urllib.request
 import uuid
 from pathlib import Path
@@ -39,7 +40,7 @@ class Capacity(unittest.TestCase):
             subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "disk", disk], check=True)
             self.addCleanup(subprocess.run, ["umount", "--lazy", disk], check=True)
             lines = ['cluster = "test"', f"node = {node}", f'data = "{node}/data"', 'resources.seats = "stream"']
-            lines += [f'http = "127.0.0.1:{self.http[node]}"']
+            lines += [f'http = "127.0.0.1:{self.http[node]}"', 'resources.approval = "signal"']
             lines += [f'nodes.{other} = "{address}"' for other, address in self.addresses.items()]
             (self.folder / f"{node}.toml").write_text("\n".join(lines))
             self.restart(node)
@@ -123,6 +124,44 @@ class Capacity(unittest.TestCase):
         for node in self.addresses:
             self.restart(node)
         self.assert_kept(commits)
+
+    def test_the_history_resumes_after_a_full_disk_and_reports_no_absence_meanwhile(self):
+        def abort_saga(key):
+            saga = self.client.saga(key)
+            saga.step("approval", "yes?")
+            saga.start().reject("no")
+
+        def look_up(key):
+            try:
+                return urllib.request.urlopen(f"http://127.0.0.1:{self.http[1]}/v1/sagas?key={key}", timeout=LIMIT).status
+            except urllib.error.HTTPError as error:
+                return error.code
+
+        def has_stopped():
+            abort_saga(str(uuid.uuid4()))
+            return self.metric(1, "history_stopped")
+
+        # Only the history gets this disk, so that the log does not stop the node first.
+        self.start(1)
+        self.nodes.kill(1)
+        (history := self.folder / "1/data/history").mkdir(parents=True, exist_ok=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=32m", "disk", history], check=True)
+        self.restart(1)
+        abort_saga("before")
+        wait_for("it is in the history", lambda: look_up("before") == 200, LIMIT)
+        time.sleep(2)
+
+        (filler := history / "other").write_bytes(bytes(shutil.disk_usage(history).free))
+        wait_for("the history stops", has_stopped, LIMIT)
+        self.assertIn("node 1 cannot write its history", self.problems())
+        abort_saga("meanwhile")
+        self.assertEqual(look_up("before"), 503)
+
+        filler.unlink()
+        wait_for("the history resumes", lambda: not self.metric(1, "history_stopped"), LIMIT)
+        abort_saga("after")
+        self.assertEqual([look_up(key) for key in ("before", "meanwhile", "after", "never")], [200, 200, 200, 404])
+        self.assertNotIn("history", self.problems())
 
     def test_doctor_warns_hours_before(self):
         def set_clock(seconds):

@@ -2,5 +2,5 @@
 # Pods that have lost their volumes must not form a second cluster, so the permission ends at a fixed time.
 set -eu
 if [ "$(date +%s)" -lt "$(cat /etc/verdict/config/formUntil)" ]; then
-    verdict bootstrap "$@"
+    verdict bootstrap --if-new "$@"
 fi

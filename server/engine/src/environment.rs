@@ -215,6 +215,11 @@ pub trait History: fmt::Debug + Send + Sync + 'static {
     /// restart does not apply the entries before a snapshot again.
     fn flush(&self) {}
 
+    /// Why it cannot write now. It goes on by itself when it can.
+    fn problem(&self) -> Option<String> {
+        None
+    }
+
     /// Finds ended transactions, the latest first. An error says why it cannot, and what to do.
     fn search(&self, query: HistoryQuery) -> BoxFuture<'_, Result<HistoryPage, String>>;
 

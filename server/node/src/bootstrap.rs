@@ -14,7 +14,7 @@ use std::{
 use clap::Args;
 use verdict_support::private_file;
 
-use crate::{config::Config, serve::ServeError};
+use crate::{config::Config, data_version, serve::ServeError};
 
 const FILE: &str = "bootstrap";
 
@@ -26,6 +26,9 @@ pub struct Bootstrap {
     /// Configuration file of the node.
     #[arg(long, value_name = "FILE", env = "VERDICT_CONFIG")]
     config: PathBuf,
+    /// Do nothing, instead of failing, if the node is in a cluster already.
+    #[arg(long)]
+    if_new: bool,
 }
 
 impl Bootstrap {
@@ -34,6 +37,12 @@ impl Bootstrap {
         let founders: BTreeSet<_> = options.nodes.values().collect();
         if let Some(other) = membership.join.iter().find(|address| !founders.contains(address)) {
             return Err(ServeError::NoFounder(other.clone()));
+        }
+        match data_version::is_recorded(&data) {
+            Ok(false) => {}
+            Ok(true) if self.if_new => return Ok(ExitCode::SUCCESS),
+            Ok(true) => return Err(ServeError::IsMember(data)),
+            Err(source) => return Err(ServeError::Data { data, source }),
         }
         let created = fs::DirBuilder::new().mode(0o700).recursive(true).create(&data);
         let written = created.and_then(|()| private_file::write(&data.join(FILE), ""));

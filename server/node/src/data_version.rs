@@ -9,6 +9,13 @@ use std::{
 use verdict_protocol::ClusterVersion;
 use verdict_support::private_file;
 
+const FILE: &str = "cluster-version";
+
+/// Whether the node of this folder has been in a cluster. One that has only waited for others has log files too.
+pub(super) fn is_recorded(data: &Path) -> io::Result<bool> {
+    data.join(FILE).try_exists()
+}
+
 pub(super) struct DataVersion {
     file: PathBuf,
     recorded: u32,
@@ -17,7 +24,7 @@ pub(super) struct DataVersion {
 impl DataVersion {
     /// Fails if the folder needs a newer program.
     pub(super) fn check(data: &Path) -> io::Result<Self> {
-        let file = data.join("cluster-version");
+        let file = data.join(FILE);
         let recorded = match fs::read_to_string(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => ClusterVersion::V4.number(),
             text => text?.trim().parse().map_err(|_| {

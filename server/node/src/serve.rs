@@ -122,6 +122,8 @@ pub enum ServeError {
         "`join` names {0}, which is not in [nodes], so this node is for an existing cluster: use `verdict cluster add`"
     )]
     NoFounder(String),
+    #[error("the node is in a cluster already, whose data is in {}: start it without `verdict bootstrap`", .0.display())]
+    IsMember(PathBuf),
 }
 
 enum StopCause {

@@ -93,12 +93,14 @@ impl Call<'_> {
         // The client's clock may have been ahead.
         let since = xid.map(|xid| xid.begun_at().minus(self.settings().rules.max_skew_ms)).unwrap_or_default();
         let name = xid.as_ref().map_or(key.as_bytes(), |xid| xid.as_bytes());
-        let find = || history.find_named(since, name.to_vec(), Box::new(wanted.clone()));
-        // The outcome does not depend on a history that fails.
-        let mut found = find().await.unwrap_or_default();
+        let find = async || {
+            let found = history.find_named(since, name.to_vec(), Box::new(wanted.clone())).await;
+            found.map_err(|reason| ApiError::NoHistory { reason })
+        };
+        let mut found = find().await?;
         if found.is_none() {
             sleep(HISTORY_LAG).await;
-            found = find().await.unwrap_or_default();
+            found = find().await?;
         }
         Ok(found)
     }

@@ -72,6 +72,8 @@ pub(crate) struct SledHistory {
 struct Shared {
     queue: Queue,
     state: Mutex<State>,
+    /// Why the writer has failed, until it works again.
+    problem: Mutex<Option<String>>,
     may_pack: AtomicBool,
     /// Allows one search at a time, because a search may read the whole database.
     search: Arc<Semaphore>,
@@ -90,23 +92,13 @@ impl SledHistory {
         let shared = Arc::new(Shared {
             queue: Queue::new(),
             state: Mutex::new(State::Opening),
+            problem: Mutex::new(None),
             may_pack: AtomicBool::new(false),
             search: Arc::new(Semaphore::new(1)),
         });
         let in_writer = Arc::clone(&shared);
-        let writer = thread::Builder::new().name("history".to_owned()).spawn(move || {
-            let problem = in_writer
-                .keep_writing(&folder, limits)
-                .map_or_else(|it| it.to_string(), |()| "it was closed".to_owned());
-            let was_closed = in_writer.queue.close();
-            if !was_closed {
-                tracing::error!(
-                    folder = %folder.display(), problem,
-                    "stopped recording the history of ended transactions; restart the node to resume it"
-                );
-            }
-            *in_writer.state() = State::Failed(format!("{problem}; ask another node, or restart this one"));
-        })?;
+        let write = move || in_writer.keep_writing(&folder, limits);
+        let writer = thread::Builder::new().name("history".to_owned()).spawn(write)?;
         Ok(Self { shared, writer: Mutex::new(Some(writer)) })
     }
 
@@ -126,21 +118,39 @@ impl SledHistory {
 }
 
 impl Shared {
-    /// sled panics on some kinds of damage.
-    fn keep_writing(&self, folder: &Path, limits: HistoryLimits) -> Result<(), sled::Error> {
+    /// sled refuses all work after one error, as of a full disk, so the database is opened again until it works.
+    fn keep_writing(&self, folder: &Path, limits: HistoryLimits) {
         loop {
-            if let Ok(result) = catch_unwind(AssertUnwindSafe(|| self.write_until_closed(folder, limits))) {
-                return result;
+            // sled panics on some kinds of damage.
+            let problem = match catch_unwind(AssertUnwindSafe(|| self.write_until_closed(folder, limits))) {
+                Ok(Ok(())) => break,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "its database panicked".to_owned(),
+            };
+            if self.problem.lock().replace(problem.clone()).is_none() {
+                tracing::error!(
+                    folder = %folder.display(), problem,
+                    "could not write the history of ended transactions, will retry"
+                );
             }
-            tracing::error!(folder = %folder.display(), "the history of ended transactions panicked, and opens again");
-            *self.state() = State::Opening;
+            *self.state() = State::Failed(format!("{problem}; try again, or move the leadership"));
+            if self.queue.is_closed() {
+                break;
+            }
             self.queue.begin_again();
             thread::sleep(REOPEN_AFTER);
         }
+        *self.state() = State::Failed("it was closed; ask another node".to_owned());
     }
 
     fn write_until_closed(&self, folder: &Path, limits: HistoryLimits) -> Result<(), sled::Error> {
         let mut store = Store::open_or_recreate(folder, limits)?;
+        if self.problem.lock().is_some() {
+            // A database on a full disk may open. Its next error would lose what the queue has kept meanwhile.
+            store.probe()?;
+            self.problem.lock().take();
+            tracing::info!("resumed the history of ended transactions");
+        }
         *self.state() = State::Open(store.rows());
         while let Some(batch) = self.queue.take() {
             store.pack_rows = if self.may_pack.load(Relaxed) { PACK_ROWS } else { 1 };
@@ -215,12 +225,19 @@ impl History for SledHistory {
     }
 
     fn flush(&self) {
+        if self.problem().is_some() {
+            return;
+        }
         self.shared.queue.wait_until_written(self.shared.queue.recorded(), STOP_TIMEOUT);
         let State::Open(rows) = self.shared.state().clone() else { return };
         // The writer reports a database that fails.
         drop(catch_unwind(AssertUnwindSafe(|| rows.flush())));
         // Otherwise sled keeps the buffers of this thread's last 62 flushes, of 512 KiB each.
         sled::crossbeam_pin().flush();
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.shared.problem.lock().clone()
     }
 
     fn search(&self, query: HistoryQuery) -> BoxFuture<'_, Result<HistoryPage, String>> {

@@ -153,11 +153,14 @@ impl Queue {
         self.written.wait_while_for(&mut waiting, |waiting| waiting.written < index && !waiting.closed, limit);
     }
 
-    /// Rejects further records. Returns whether the queue was closed already.
-    pub(super) fn close(&self) -> bool {
-        let was_closed = mem::replace(&mut self.waiting.lock().closed, true);
+    /// Rejects further records.
+    pub(super) fn close(&self) {
+        self.waiting.lock().closed = true;
         self.added.notify_one();
-        was_closed
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.waiting.lock().closed
     }
 }
 

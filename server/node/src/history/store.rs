@@ -39,6 +39,8 @@ const CACHE_BYTES: u64 = 16 << 20;
 const FLUSH_INTERVAL_MS: u64 = 1_000;
 /// How long to wait while another process holds the lock on the database.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const FULL_DISK: [io::ErrorKind; 3] =
+    [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded, io::ErrorKind::FileTooLarge];
 const PROGRESS: &str = "progress";
 const DROPPED: &str = "dropped";
 /// How long the audit is kept. It is small.
@@ -83,6 +85,8 @@ impl Store {
             Ok(Ok(store)) => return Ok(store),
             // An error of the operating system, such as a full disk: a new database would fail as well.
             Ok(Err(Error::Io(error))) if error.raw_os_error().is_some() => return Err(Error::Io(error)),
+            // sled's copy of such an error has only its kind.
+            Ok(Err(Error::Io(error))) if FULL_DISK.contains(&error.kind()) => return Err(Error::Io(error)),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "its database panicked".to_owned(),
         };
@@ -127,6 +131,15 @@ impl Store {
         };
         let progress = Progress { index, at: LogTime::from_millis(at) };
         Ok(Self { db, rows, limits, pack_rows: 1, size, progress })
+    }
+
+    /// Fails unless the disk takes a write of the size of one of sled's segments.
+    pub(super) fn probe(&self) -> Result<(), Error> {
+        const KEY: &str = "probe";
+        self.db.insert(KEY, vec![0; 512 << 10])?;
+        self.db.flush()?;
+        self.db.remove(KEY)?;
+        self.db.flush().map(drop)
     }
 
     pub(super) fn rows(&self) -> Rows {

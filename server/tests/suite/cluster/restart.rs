@@ -2,7 +2,7 @@
 
 use verdict_client::{HistoryQuery, Outcome, State};
 
-use crate::support::{Cluster, name};
+use crate::support::{Cluster, name, stderr, verdict};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_few_megabytes_of_log_are_covered_by_a_snapshot_and_a_kill_leaves_no_gap_in_the_history() {
@@ -27,4 +27,15 @@ async fn a_few_megabytes_of_log_are_covered_by_a_snapshot_and_a_kill_leaves_no_g
     let is_whole =
         async || verdict.history(HistoryQuery::default()).await.is_ok_and(|page| page.transactions.len() == xids.len());
     cluster.wait_until("the history has all transactions", is_whole).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_refuses_a_member_that_has_data() {
+    let cluster = Cluster::start().await;
+    cluster.wait_for_log(1, "recorded the cluster version").await;
+    let bootstrap = |flags: &[&str]| verdict(["bootstrap", "--config"]).arg(cluster.config(1)).args(flags).output();
+    let refused = bootstrap(&[]).unwrap();
+    assert!(!refused.status.success() && stderr(&refused).contains("is in a cluster already"), "{refused:?}");
+    assert!(bootstrap(&["--if-new"]).unwrap().status.success());
+    assert!(!cluster.data_folder(1).join("bootstrap").exists());
 }
