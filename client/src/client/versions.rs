@@ -40,6 +40,29 @@ impl Verdict {
         caller.call(self.deadline, v1::ListFindingsRequest {}, send, |reply| Ok(reply.findings)).await
     }
 
+    /// The nodes that do not reply to the leader, or that store its entries late.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn list_late_nodes(&self) -> Result<Vec<v1::LateNode>, CallError> {
+        let send = |channel, request| async move { DoctorClient::new(channel).list_late_nodes(request).await };
+        self.caller.call(self.deadline, v1::ListLateNodesRequest {}, send, |reply| Ok(reply.nodes)).await
+    }
+
+    /// Why commits would not go on without this node. `None` if it can be stopped.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn why_needed(&self, node: u64) -> Result<Option<String>, CallError> {
+        let send = |channel, request| async move { DoctorClient::new(channel).can_stop(request).await };
+        let read = |reply: v1::CanStopResponse| Ok(Some(reply.why_needed).filter(|why| !why.is_empty()));
+        // The leader waits for the other nodes.
+        let caller = self.caller.with_attempt_timeout(Duration::from_secs(4));
+        caller.call(self.deadline, v1::CanStopRequest { node }, send, read).await
+    }
+
     /// The lock waits in each database.
     ///
     /// # Errors

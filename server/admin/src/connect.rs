@@ -63,6 +63,12 @@ impl Target {
         self.client(&self.nodes, |options| options)
     }
 
+    /// The same cluster, through this address.
+    #[must_use]
+    pub fn at(&self, address: &str) -> Self {
+        Self { nodes: vec![address.to_owned()], ..self.clone() }
+    }
+
     /// A node's client, whose xids have the time of this clock. A node without TLS has other machines in its configuration
     /// only with `insecure`, so its visitors' tokens may go there.
     pub fn connect_with_clock(&self, clock: Arc<dyn Clock>) -> Result<Verdict, ClientError> {

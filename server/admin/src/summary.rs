@@ -78,6 +78,9 @@ impl Summary {
                 of_nodes: Vec::new(),
             });
         }
+        // A former leader that is cut off would answer too, and report all resources as failing.
+        let has_outsider = status.nodes.iter().any(|node| node.state == "not serving");
+        let cluster = &if has_outsider { target.at(&status.answered_at).connect()? } else { cluster.clone() };
         let (resources, limits, of_nodes, locks, losses) = tokio::join!(
             cluster.list_resources(),
             cluster.limits(),
@@ -187,7 +190,7 @@ impl Summary {
         }
         for node in status.nodes.iter().filter(|node| !["up", cluster::UNREACHABLE].contains(&node.state)) {
             let what = format!("node {} at {} is {}", node.node, node.address, node.state);
-            add(false, "/cluster", what, node.problem.as_deref().unwrap_or("its log names the reason"));
+            add(false, "/cluster", what, node.problem.as_deref().unwrap_or(advise_on_state(node.state)));
         }
         for node in &status.nodes {
             if node.damaged_sections > 0 {
@@ -230,6 +233,10 @@ impl Summary {
         findings.sort_by_key(|finding| !finding.is_urgent);
         findings
     }
+}
+
+fn advise_on_state(state: &str) -> &'static str {
+    if state == "behind" { "it is catching up: do not stop another node meanwhile" } else { "its log names the reason" }
 }
 
 fn advise_on_failing_calls(resource: &str, kind: ErrorKind) -> String {

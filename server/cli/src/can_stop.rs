@@ -5,9 +5,10 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use serde::Serialize;
 use verdict_admin::{
-    connect::ClientError,
+    connect::{ClientError, Target},
     views::cluster::{self, NodeView, StatusView},
 };
+use verdict_protocol::ClusterVersion;
 use verdict_support::output::print;
 
 use super::client::ClientArgs;
@@ -36,7 +37,12 @@ struct CanStopView {
 impl Node {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let Self::CanStop { node, client } = self;
-        let reason = why_needed(&cluster::status(&client.target()?).await?, node);
+        let target = client.target()?;
+        let status = cluster::status(&target).await?;
+        let reason = match why_needed(&status, node) {
+            None => ask_leader(&target, &status, node).await?,
+            reason => reason,
+        };
         let can_stop = reason.is_none();
         print(client.output, &CanStopView { node, can_stop, reason }, |view| match &view.reason {
             None => "yes".to_owned(),
@@ -46,7 +52,17 @@ impl Node {
     }
 }
 
-/// Why the cluster needs this node now. None if it can be stopped.
+/// A leader of release 0.1.5 cannot be asked, and must not keep its own upgrade from going on.
+async fn ask_leader(target: &Target, status: &StatusView, node: u64) -> Result<Option<String>, ClientError> {
+    let is_older = |other: &NodeView| other.highest_version.is_some_and(|it| it < ClusterVersion::V9.number());
+    let is_involved = |other: &&NodeView| Some(other.node) == status.leader || other.node == status.answered_by;
+    if status.nodes.iter().filter(is_involved).any(is_older) {
+        return Ok(None);
+    }
+    Ok(target.at(&status.answered_at).connect()?.why_needed(node).await?)
+}
+
+/// Why the cluster needs this node, as far as the states of the nodes show it.
 fn why_needed(status: &StatusView, node: u64) -> Option<String> {
     let voters: Vec<&NodeView> = status.nodes.iter().filter(|other| other.role != "learner").collect();
     if let Some(problem) = &status.problem {

@@ -16,8 +16,9 @@ use crate::{
     environment::Environment,
     group::{
         EventBuffer, Group, LedgerStateMachine, digests,
+        followers::Followers,
         hand_over::{self, Reach},
-        holds, init, joining, leadership, log_time, lost_nodes, propose, tables,
+        holds, init, joining, leadership, log_time, propose, tables,
     },
     participants::{Agents, Directory, Dispatcher, Streams, XaSweeps},
     tasks::Tasks,
@@ -156,10 +157,9 @@ impl Node {
             holds::check_listening(group, replica, heartbeat)
         });
         tasks.keep_running("following the clocks", Arc::clone(&group), log_time::follow_clocks);
-        let parts = (Arc::clone(&group), Arc::clone(&clocks), options.node, roster);
-        tasks.keep_running("logging lost nodes", parts, |(group, clocks, node, roster)| {
-            lost_nodes::log_lost_nodes(group, clocks, node, roster)
-        });
+        let followers = Arc::new(Followers::default());
+        let parts = (Arc::clone(&followers), replica.clone());
+        tasks.keep_running("watching the followers", parts, |(followers, replica)| followers.watch(replica));
         tasks.keep_running(
             "comparing ledgers",
             (Arc::clone(&group.digests), Arc::clone(&peers)),
@@ -205,6 +205,7 @@ impl Node {
             streams,
             events,
             history,
+            followers,
             readiness: Readiness::default(),
             forecast: Default::default(),
             refused_nodes: RefusedNodes::default(),

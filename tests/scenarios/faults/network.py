@@ -22,6 +22,14 @@ class Host:
     def ip(self, *commands):
         subprocess.run([*self.prefix, "ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
+    def tc(self, command):
+        subprocess.run([*self.prefix, "tc", *command.split()], check=True)
+
+    @property
+    def link(self):
+        """The other end of its wire, in the hub."""
+        return "to" + self.address.removeprefix("198.18")
+
     def bring_up(self):
         self.ip("link set lo up", f"address add {self.address}/16 dev wire", "link set wire up")
 
@@ -53,7 +61,7 @@ def add_host(stack):
     keeper = start(stack, ["unshare", "--net", "sh", "-c", "echo && exec cat"], stdout=subprocess.PIPE)
     assert keeper.stdout.readline(), "could not make a network namespace"
     host = Host(["nsenter", f"--target={keeper.pid}", "--net"])
-    link = "to" + host.address.removeprefix("198.18")
+    link = host.link
     HUB.ip(f"link add {link} type veth peer name wire netns {keeper.pid}", f"link set {link} up master wire")
     host.bring_up()
     return host
@@ -73,3 +81,29 @@ def cut(host, others):
         host.ip(*[restore.format(other.address) for other in others])
         for other in others:
             other.ip(restore.format(host.address))
+
+
+@contextlib.contextmanager
+def narrow(*hosts, rate):
+    """Limits the bandwidth of each host in both directions. As in many routers, the queue is long enough for an election."""
+    ends = [end for host in hosts for end in [(host, "wire"), (HUB, host.link)]]
+    for host, device in ends:
+        host.tc(f"qdisc add dev {device} root tbf rate {rate} burst 16k latency 1s")
+    try:
+        yield
+    finally:
+        for host, device in ends:
+            host.tc(f"qdisc delete dev {device} root")
+
+
+@contextlib.contextmanager
+def closed_port(host, port, others):
+    """The others cannot reach this port of the host. Its own connections to them still work."""
+    rule = f"to {host.address} ipproto tcp dport {port} blackhole"
+    for other in others:
+        other.ip(f"rule add {rule}")
+    try:
+        yield
+    finally:
+        for other in others:
+            other.ip(f"rule delete {rule}")

@@ -149,8 +149,8 @@ class Site:
     def is_replaced(self, leader):
         return any(other.known_leader() == other.number for other in self.others(leader))
 
-    def command(self, *arguments):
-        command = [BINARY, *arguments, f"--node={','.join(self.addresses)}"]
+    def command(self, *arguments, nodes=None):
+        command = [BINARY, *arguments, f"--node={','.join(node.address for node in nodes or self.nodes)}"]
         return subprocess.run(command, env={}, capture_output=True, text=True)
 
     def logs(self):

@@ -9,8 +9,9 @@ use futures_util::future::try_join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{Clock as _, ClusterStatus, SystemClock};
-use verdict_proto::v1::NodeVersion;
+use verdict_proto::v1::{LateNode, NodeVersion};
 use verdict_protocol::ClusterVersion;
+use verdict_support::format::format_duration;
 
 use crate::connect::{ClientError, Target};
 
@@ -35,6 +36,9 @@ pub struct StatusView {
     /// The version of the rules and formats in force; none until the cluster is formed.
     pub cluster_version: Option<u32>,
     pub answered_by: u64,
+    /// The address at which this program has reached that node. It may be a balancer's.
+    #[serde(skip)]
+    pub answered_at: String,
     pub leader: Option<u64>,
     pub term: u64,
     pub last_index: u64,
@@ -56,9 +60,9 @@ pub struct NodeView {
     pub node: u64,
     pub address: String,
     pub role: &'static str,
-    /// `up`, `behind`, `not serving`, `not reachable from here` or `down`.
+    /// `up`, `behind`, `cut off`, `not serving`, `not reachable from here` or `down`.
     pub state: &'static str,
-    /// Why the node is not serving, as it reports itself.
+    /// Why the node is not up, as it or the leader reports.
     pub problem: Option<String>,
     /// The last log entry that the node has applied; none if it is down.
     pub applied_index: Option<u64>,
@@ -134,7 +138,12 @@ impl StatusView {
 }
 
 /// What a node has replied.
-pub(super) type Reply = (ClusterStatus, Option<NodeVersion>);
+pub(super) struct Reply {
+    pub(super) status: ClusterStatus,
+    pub(super) version: Option<NodeVersion>,
+    /// The one that was asked.
+    address: String,
+}
 
 /// The state of the cluster, from all nodes that reply.
 pub async fn status(target: &Target) -> Result<StatusView, ClientError> {
@@ -144,7 +153,31 @@ pub async fn status(target: &Target) -> Result<StatusView, ClientError> {
     for node in view.nodes.iter_mut().filter(|node| node.state == "down" && unreachable.contains(&node.node)) {
         node.state = UNREACHABLE;
     }
+    for late in late_nodes(target, &view).await? {
+        let Some(node) = view.nodes.iter_mut().find(|node| node.node == late.node) else { continue };
+        if ["up", "behind", UNREACHABLE].contains(&node.state) {
+            node.state = if late.is_cut_off { "cut off" } else { "behind" };
+            node.problem = Some(describe_lateness(&late, &node.address));
+        }
+    }
     Ok(view)
+}
+
+/// Only the leader knows them. One that is too old for the question is a finding of its own.
+async fn late_nodes(target: &Target, view: &StatusView) -> Result<Vec<LateNode>, ClientError> {
+    if !view.serving {
+        return Ok(Vec::new());
+    }
+    Ok(target.connect_to(&view.answered_at)?.list_late_nodes().await.unwrap_or_default())
+}
+
+fn describe_lateness(late: &LateNode, address: &str) -> String {
+    let time = format_duration(Duration::from_millis(late.late_ms));
+    if late.is_cut_off {
+        format!("it has not replied to the leader for {time}: the other nodes must be able to connect to {address}")
+    } else {
+        format!("it stores entries {time} late: its link or its disk is too slow, or its disk is full")
+    }
 }
 
 /// The status that each reachable node reports, by node number. Asks the nodes given by `--node`, then the other
@@ -154,10 +187,11 @@ async fn node_statuses(target: &Target) -> Result<BTreeMap<u64, Reply>, ClientEr
     if replies.is_empty() {
         // Retries until `--timeout`, and fails with an error that names the cause.
         let status = target.connect()?.cluster_status().await?;
-        replies.insert(status.node, (status, None));
+        let address = target.nodes.first().cloned().unwrap_or_default();
+        replies.insert(status.node, Reply { status, version: None, address });
     }
-    let has_replied = |node| replies.get(&node).is_some_and(|(_, version)| version.is_some());
-    let members = replies.values().flat_map(|(status, _)| &status.nodes);
+    let has_replied = |node| replies.get(&node).is_some_and(|reply: &Reply| reply.version.is_some());
+    let members = replies.values().flat_map(|reply| &reply.status.nodes);
     let others = members.filter(|member| !has_replied(member.node)).map(|member| &member.address).collect();
     let more = ask_nodes(target, others).await?;
     replies.extend(more);
@@ -166,7 +200,7 @@ async fn node_statuses(target: &Target) -> Result<BTreeMap<u64, Reply>, ClientEr
 
 async fn ask_nodes(target: &Target, addresses: BTreeSet<&String>) -> Result<BTreeMap<u64, Reply>, ClientError> {
     let replies = try_join_all(addresses.into_iter().map(|address| ask_node(target, address))).await?;
-    Ok(replies.into_iter().flatten().map(|reply| (reply.0.node, reply)).collect())
+    Ok(replies.into_iter().flatten().map(|reply| (reply.status.node, reply)).collect())
 }
 
 pub(super) async fn ask_node(target: &Target, address: &str) -> Result<Option<Reply>, ClientError> {
@@ -176,7 +210,7 @@ pub(super) async fn ask_node(target: &Target, address: &str) -> Result<Option<Re
     Ok(status.ok().map(|status| {
         // A repeated attempt may have gone to the leader all the same.
         let version = version.ok().filter(|version| version.node == status.node);
-        (status, version)
+        Reply { status, version, address: address.to_owned() }
     }))
 }
 
@@ -185,11 +219,11 @@ pub(super) async fn ask_node(target: &Target, address: &str) -> Result<Option<Re
 fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
     let cluster_version = replies
         .values()
-        .filter_map(|(_, version)| Some(version.as_ref()?.cluster_version))
+        .filter_map(|reply| Some(reply.version.as_ref()?.cluster_version))
         .max()
         .filter(|version| *version > 0);
     // A node with such a program may not notice that it takes no part.
-    for (status, version) in replies.values_mut() {
+    for Reply { status, version, .. } in replies.values_mut() {
         if version.as_ref().is_some_and(|version| Some(version.highest_version) < cluster_version) {
             status.not_serving =
                 Some("its program is too old for the cluster version: start the new program".to_owned());
@@ -197,10 +231,10 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
     }
     // A follower with an older program does not notice that its leader waits for the conversion of the data.
     let is_unconverted = cluster_version.is_some_and(|version| version < ClusterVersion::LOWEST_SERVED.number());
-    let leaders = replies.values().map(|(status, _)| status).filter(|status| status.leader == Some(status.node));
+    let leaders = replies.values().map(|reply| &reply.status).filter(|status| status.leader == Some(status.node));
     let leader_problem = leaders.max_by_key(|status| status.term).and_then(|leader| leader.not_serving.clone());
     if let Some(problem) = leader_problem.filter(|_| is_unconverted) {
-        for (status, _) in replies.values_mut() {
+        for Reply { status, .. } in replies.values_mut() {
             status.not_serving.get_or_insert_with(|| problem.clone());
         }
     }
@@ -208,14 +242,14 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
         let serving = status.not_serving.is_none();
         (serving, serving && status.leader == Some(status.node), status.term, status.applied_index)
     };
-    let best = replies.values().map(|(status, _)| status).max_by_key(|status| rank(status));
-    let status = best.cloned().expect("at least one node has replied");
+    let best = replies.values().max_by_key(|reply| rank(&reply.status)).expect("at least one node has replied");
+    let (status, answered_at) = (best.status.clone(), best.address.clone());
     let serving = status.not_serving.is_none();
     let leader = status.leader.filter(|_| serving);
     let now_ms = SystemClock.now().as_millis();
     let is_from_leader = leader == Some(status.node);
     let nodes = status.nodes.into_iter().map(|member| {
-        let (reply, version) = replies.remove(&member.node).unzip();
+        let (reply, version) = replies.remove(&member.node).map(|it| (it.status, it.version)).unzip();
         let version = version.flatten();
         let digest = version.as_ref().and_then(|version| version.digests.last());
         let missing = reply.as_ref().map_or(0, |reply| status.applied_index.saturating_sub(reply.applied_index));
@@ -260,6 +294,7 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
         cluster_version,
         incarnation: status.incarnation,
         answered_by: status.node,
+        answered_at,
         leader,
         term: status.term,
         last_index: status.last_index,

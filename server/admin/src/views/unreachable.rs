@@ -14,7 +14,7 @@ const DIALS: u32 = 16;
 /// Returns the nodes that do not count as down without a reply. Adds the replies that new connections to a balancer get.
 pub(super) async fn find(target: &Target, replies: &mut BTreeMap<u64, Reply>) -> Result<BTreeSet<u64>, ClientError> {
     let (mut alive, mut updated) = (BTreeSet::new(), BTreeSet::new());
-    let serving = replies.values().map(|(status, _)| status).filter(|status| status.not_serving.is_none());
+    let serving = replies.values().map(|reply| &reply.status).filter(|status| status.not_serving.is_none());
     let Some(best) = serving.max_by_key(|status| (status.term, leads(status))).cloned() else { return Ok(alive) };
     let members: BTreeSet<u64> = best.nodes.iter().map(|member| member.node).collect();
     if members.iter().all(|node| replies.contains_key(node)) {
@@ -32,12 +32,12 @@ pub(super) async fn find(target: &Target, replies: &mut BTreeMap<u64, Reply>) ->
         let more = try_join_all(addresses.iter().map(|address| ask_node(target, address))).await?;
         addresses =
             addresses.into_iter().zip(&more).filter_map(|(address, reply)| reply.as_ref().and(Some(address))).collect();
-        for (status, version) in more.into_iter().flatten() {
-            alive.extend(version.iter().flat_map(|version| version.live_peers.iter().copied()));
+        for reply in more.into_iter().flatten() {
+            alive.extend(reply.version.iter().flat_map(|version| version.live_peers.iter().copied()));
             // Beside one newer reply, the other nodes would seem to be behind. So all are replaced, or none.
             if !is_direct {
-                updated.insert(status.node);
-                replies.insert(status.node, (status, version));
+                updated.insert(reply.status.node);
+                replies.insert(reply.status.node, reply);
             }
         }
         if updated == members {
@@ -46,7 +46,7 @@ pub(super) async fn find(target: &Target, replies: &mut BTreeMap<u64, Reply>) ->
     }
     // A follower knows nothing of the other followers.
     let has_leader = best.leader.is_some_and(|leader| alive.contains(&leader));
-    Ok(if !is_direct && has_leader && !replies.values().any(|(status, _)| leads(status)) { members } else { alive })
+    Ok(if !is_direct && has_leader && !replies.values().any(|reply| leads(&reply.status)) { members } else { alive })
 }
 
 fn leads(status: &ClusterStatus) -> bool {

@@ -25,6 +25,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Branches/Inquire" => &[Participant, Admin],
         "Branches/Attach" | "XaBranches/ReportDoubt" => &[Client, Participant, Admin],
         "Operator/ClusterStatus" | "Cluster/GetVersion" => &[Client, Participant, Reader, Operator, Admin],
+        "Doctor/ListLateNodes" | "Doctor/CanStop" => &[Client, Participant, Reader, Operator, Admin],
         "Operator/ListHistory"
         | "Operator/ListResources"
         | "Doctor/ListFindings"
@@ -259,6 +260,8 @@ mod tests {
             "ListAudit",
             "ListParked",
             "ListFindings",
+            "ListLateNodes",
+            "CanStop",
             "ListLockWaits",
             "ListLosses",
             "Find",

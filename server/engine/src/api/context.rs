@@ -8,13 +8,13 @@ use std::{
 
 use tokio::sync::Semaphore;
 use verdict_protocol::{Reply, Request};
-use verdict_raft_log::{NodeId, Replica};
+use verdict_raft_log::{NodeId, Replica, since_append};
 
 use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes, readiness::Readiness};
 use crate::{
     History, Options,
     cluster::{GrpcPeers, PeerClocks},
-    group::{Busy, EventBuffer, Group},
+    group::{Busy, EventBuffer, Group, followers::Followers},
     participants::{Agents, Streams, SweepResults, XaSweeps},
 };
 
@@ -33,6 +33,7 @@ pub(crate) struct ApiContext {
     pub(crate) replica: Replica,
     pub(crate) peers: Arc<GrpcPeers>,
     pub(crate) clocks: Arc<PeerClocks>,
+    pub(crate) followers: Arc<Followers>,
     pub(crate) streams: Streams,
     /// One permit for each call that waits for another node, for a read barrier or for the history.
     pub(crate) calls: Semaphore,
@@ -144,7 +145,8 @@ impl ApiContext {
             let has_replies = || self.replica.since_quorum_reply().is_none_or(|since| since <= CONTACT_TIMEOUT);
             self.clocks.voter_count() == 1 || self.reaches_majority() && has_replies()
         } else {
-            self.clocks.silent_for(leader).is_some_and(|silent| silent <= CONTACT_TIMEOUT)
+            // The leader's replies to this node's own calls do not show that its entries arrive.
+            since_append(&self.replica, leader).is_some_and(|since| since <= CONTACT_TIMEOUT)
         }
     }
 
@@ -164,6 +166,12 @@ impl ApiContext {
             let nodes = self.clocks.voter_count();
             format!(
                 "this node was the leader and has lost the majority: {up} of {nodes} nodes are up, start the others"
+            )
+        } else if self.clocks.silent_for(leader).is_some_and(|silent| silent <= CONTACT_TIMEOUT) {
+            let address = self.peers.routes.address(self.options.node);
+            format!(
+                "this node reaches node {leader}, which was the leader, but gets no entries from it: the other nodes must be \
+                 able to connect to {address}"
             )
         } else {
             format!(

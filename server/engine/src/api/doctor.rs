@@ -11,9 +11,10 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use verdict_participant::xa::{self, CheckResult};
 use verdict_proto::v1::{
-    ListFindingsRequest, ListFindingsResponse, ListLockWaitsRequest, ListLockWaitsResponse, ListLossesRequest,
-    ListLossesResponse, ListUndosRequest, ListUndosResponse, NodeFinding, RecordRepairRequest, RecordRepairResponse,
-    doctor_server::Doctor, node_finding::Severity,
+    CanStopRequest, CanStopResponse, ListFindingsRequest, ListFindingsResponse, ListLateNodesRequest,
+    ListLateNodesResponse, ListLockWaitsRequest, ListLockWaitsResponse, ListLossesRequest, ListLossesResponse,
+    ListUndosRequest, ListUndosResponse, NodeFinding, RecordRepairRequest, RecordRepairResponse, doctor_server::Doctor,
+    node_finding::Severity,
 };
 use verdict_protocol::{ResourceName, known_server};
 
@@ -59,6 +60,17 @@ impl Services {
 
 #[tonic::async_trait]
 impl Doctor for Service {
+    async fn list_late_nodes(
+        &self,
+        request: Request<ListLateNodesRequest>,
+    ) -> Result<Response<ListLateNodesResponse>, Status> {
+        self.0.route(request).await
+    }
+
+    async fn can_stop(&self, request: Request<CanStopRequest>) -> Result<Response<CanStopResponse>, Status> {
+        self.0.route(request).await
+    }
+
     async fn list_lock_waits(
         &self,
         request: Request<ListLockWaitsRequest>,
@@ -121,6 +133,13 @@ impl ApiContext {
                 Severity::Warning,
                 problem,
                 "commits wait for them: look at the storage that the nodes share",
+            ));
+        }
+        if let Some(problem) = self.history.as_ref().and_then(|history| history.problem()) {
+            findings.push(finding(
+                Severity::Warning,
+                format!("node {node} cannot write its history of ended transactions: {problem}"),
+                "make room on its disk, or repair the disk. The history then resumes by itself",
             ));
         }
         if let Some(count) = self.dropped_lines.recent() {

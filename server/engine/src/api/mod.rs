@@ -24,6 +24,7 @@ mod losses;
 mod members;
 mod multiplexed;
 pub(crate) mod multiplexer;
+mod node_health;
 mod operator;
 mod paused_holds;
 mod peer;

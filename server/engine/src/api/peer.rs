@@ -20,15 +20,15 @@ use verdict_proto::{
         peer_server::Peer,
     },
     v1::{
-        AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CheckDatabaseRequest,
-        CloseRestoreRequest, CommitRequest, EnlistRequest, FindSagaRequest, ForceRetryRequest, ForgetRequest,
-        GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest, InquireRequest, ListAuditRequest,
-        ListFrozenRequest, ListLockWaitsRequest, ListLossesRequest, ListParkedRequest, ListRequest,
-        ListResourcesRequest, ListSagasRequest, ListUndosRequest, OpenSessionRequest, PauseCommitsRequest,
-        ReadLogRequest, RecordPointRequest, RecordRepairRequest, ReportDoubtRequest, ReportSettledRequest,
-        ResolveRequest, ResolveUnchangedRequest, ResumeCommitsRequest, RetryRequest, ReviewRequest, RollbackRequest,
-        RunSagaRequest, SagaRequest, ScanRecordsRequest, SignalRequest, ThawRequest, TransferLeaderRequest,
-        UpgradeRequest, VoteRequest, WebSagaRequest,
+        AdvanceRestoreRequest, BeginRequest, CanStopRequest, ChangeMembersRequest, ChangeSettingsRequest,
+        CheckDatabaseRequest, CloseRestoreRequest, CommitRequest, EnlistRequest, FindSagaRequest, ForceRetryRequest,
+        ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest, InquireRequest,
+        ListAuditRequest, ListFrozenRequest, ListLateNodesRequest, ListLockWaitsRequest, ListLossesRequest,
+        ListParkedRequest, ListRequest, ListResourcesRequest, ListSagasRequest, ListUndosRequest, OpenSessionRequest,
+        PauseCommitsRequest, ReadLogRequest, RecordPointRequest, RecordRepairRequest, ReportDoubtRequest,
+        ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, ResumeCommitsRequest, RetryRequest,
+        ReviewRequest, RollbackRequest, RunSagaRequest, SagaRequest, ScanRecordsRequest, SignalRequest, ThawRequest,
+        TransferLeaderRequest, UpgradeRequest, VoteRequest, WebSagaRequest,
     },
 };
 use verdict_protocol::ResourceName;
@@ -41,15 +41,15 @@ use super::{
 };
 use crate::{
     cluster::{
-        ANY_NODE, ATTEMPTS, Attempts, DISK_FULL, DISK_LATENCY, FINDINGS, HANDED_OVER, Handover, MEMBER_STATE, REACHED,
-        ROUND_TRIP, VERSION,
+        ANY_NODE, ATTEMPTS, Attempts, DISK_FULL, DISK_LATENCY, FINDINGS, FITNESS, HANDED_OVER, Handover, MEMBER_STATE,
+        REACHED, ROUND_TRIP, VERSION,
     },
     millis,
 };
 
 /// The forwarded calls that nodes make for themselves, without a caller.
-const OF_NODES: [u32; 8] =
-    [REACHED, MEMBER_STATE, ATTEMPTS, DISK_FULL, DISK_LATENCY, HANDED_OVER, FINDINGS, ROUND_TRIP];
+const OF_NODES: [u32; 9] =
+    [REACHED, MEMBER_STATE, ATTEMPTS, DISK_FULL, DISK_LATENCY, HANDED_OVER, FINDINGS, ROUND_TRIP, FITNESS];
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
 
@@ -204,6 +204,8 @@ impl Peer for Service {
             ReportDoubtRequest::KIND => api.answer_forwarded::<ReportDoubtRequest>(body, caller).await,
             CheckDatabaseRequest::KIND => api.answer_forwarded::<CheckDatabaseRequest>(body, caller).await,
             ListLockWaitsRequest::KIND => api.answer_forwarded::<ListLockWaitsRequest>(body, caller).await,
+            ListLateNodesRequest::KIND => api.answer_forwarded::<ListLateNodesRequest>(body, caller).await,
+            CanStopRequest::KIND => api.answer_forwarded::<CanStopRequest>(body, caller).await,
             PauseCommitsRequest::KIND => api.answer_forwarded::<PauseCommitsRequest>(body, caller).await,
             ResumeCommitsRequest::KIND => api.answer_forwarded::<ResumeCommitsRequest>(body, caller).await,
             RecordPointRequest::KIND => api.answer_forwarded::<RecordPointRequest>(body, caller).await,
@@ -216,7 +218,11 @@ impl Peer for Service {
             ScanRecordsRequest::KIND => api.answer_forwarded::<ScanRecordsRequest>(body, caller).await,
             CloseRestoreRequest::KIND => api.answer_forwarded::<CloseRestoreRequest>(body, caller).await,
             ForwardedHold::KIND => api.answer_forwarded::<ForwardedHold>(body, caller).await,
-            REACHED => api.answer_reached(&String::from_utf8_lossy(&body)).await,
+            REACHED => {
+                let resources = api.reached_resources(&String::from_utf8_lossy(&body)).await;
+                api.reply_to_node(&Reached { resources })
+            }
+            FITNESS => api.reply_to_node(&api.own_fitness().await),
             ATTEMPTS => api.reply_to_node(&Attempts { by_resource: api.streams.attempts() }),
             DISK_FULL => api.reply_to_node(&api.forecast.lock().is_disk_full()),
             DISK_LATENCY => api.reply_to_node(&millis(api.replica.disk_latency())),
@@ -242,9 +248,9 @@ impl Peer for Service {
 }
 
 impl ApiContext {
-    /// Replies which participants this node reaches. It need not lead. The question is empty, or the word
+    /// The participants that this node reaches. It need not lead. The question is empty, or the word
     /// `databases` followed by the resources that the leader misses.
-    async fn answer_reached(&self, question: &str) -> ForwardReply {
+    pub(super) async fn reached_resources(&self, question: &str) -> Vec<String> {
         let wanted: Vec<&str> = question.split_whitespace().skip(1).collect();
         let is_wanted = |name: &ResourceName| wanted.contains(&name.as_str());
         let databases = async {
@@ -258,8 +264,7 @@ impl ApiContext {
             reached
         };
         let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(|_| true), databases).await;
-        let resources = endpoints.into_iter().chain(databases).map(String::from).collect();
-        self.reply_to_node(&Reached { resources })
+        endpoints.into_iter().chain(databases).map(String::from).collect()
     }
 
     fn reply_to_node(&self, reply: &impl prost::Message) -> ForwardReply {

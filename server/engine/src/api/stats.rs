@@ -13,6 +13,11 @@ pub struct NodeStats {
     pub leads: bool,
     /// Whether this node knows a leader.
     pub has_leader: bool,
+    /// Whether this node can serve clients, itself or through the leader.
+    pub is_serving: bool,
+    pub has_stopped_history: bool,
+    /// By node, if this one leads: for how long a follower has been silent or has lacked an entry, if it is late.
+    pub late_nodes: BTreeMap<u64, Duration>,
     pub applied_index: u64,
     pub open: u64,
     pub in_doubt: u64,
@@ -55,6 +60,10 @@ impl Services {
         let leads = group.leads();
         let has_leader = group.leader().is_some();
         let limits = self.limits_in_use();
+        let is_serving = self.0.not_serving().is_none();
+        let has_stopped_history = self.0.history.as_ref().is_some_and(|history| history.problem().is_some());
+        let late_nodes =
+            self.0.late_nodes().into_iter().map(|it| (it.node, Duration::from_millis(it.late_ms))).collect();
         group.read(|ledger, _| {
             let in_doubt = ledger.in_doubt_count();
             let oldest = || ledger.open().find(|(_, open)| open.is_in_doubt()).map(|(_, open)| wire::age_ms(open, now));
@@ -63,6 +72,9 @@ impl Services {
             NodeStats {
                 leads,
                 has_leader,
+                is_serving,
+                has_stopped_history,
+                late_nodes,
                 applied_index: ledger.index(),
                 open: ledger.open_count() as u64,
                 in_doubt,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::{FutureExt as _, future::join_all};
 use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -43,6 +43,18 @@ const FINDINGS_TIMEOUT: Duration = Duration::from_millis(1_300);
 /// The kind of a forwarded call that asks a node how many milliseconds it needs to hear from a majority. The question
 /// has a limit, which the reply does not exceed.
 pub(crate) const ROUND_TRIP: u32 = 117;
+/// The kind of a forwarded call that asks a node for its [`Fitness`].
+pub(crate) const FITNESS: u32 = 118;
+const FITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether a node can take the place of another one.
+#[derive(prost::Message)]
+pub(crate) struct Fitness {
+    #[prost(string, optional, tag = "1")]
+    pub(crate) problem: Option<String>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) reached_nodes: Vec<u64>,
+}
 
 /// The reply to [`ATTEMPTS`].
 #[derive(prost::Message)]
@@ -121,6 +133,25 @@ impl GrpcPeers {
 
     pub(crate) async fn ask_findings(&self) -> Vec<(NodeId, ListFindingsResponse)> {
         self.ask_all(FINDINGS, Bytes::new(), FINDINGS_TIMEOUT).await
+    }
+
+    /// An error tells why the node did not reply.
+    pub(crate) async fn ask_fitness(&self, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, Result<Fitness, String>)> {
+        let ask = async |node| {
+            let reply = timeout(FITNESS_TIMEOUT, self.forward(node, FITNESS, Bytes::new(), None, 0)).await;
+            match reply.map_err(|_| format!("not within {FITNESS_TIMEOUT:?}"))? {
+                Ok(ForwardReply { result: Some(forward_reply::Result::Reply(body)), .. }) => {
+                    Fitness::decode(body).map_err(|error| error.to_string())
+                }
+                Ok(_) => Err("its reply is empty".to_owned()),
+                // Release 0.1.5 lacks the call, and with TLS misses a caller in it. Its rolling upgrade must be able to go on.
+                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                    Ok(Fitness { problem: None, reached_nodes: nodes.iter().map(|node| node.0).collect() })
+                }
+                Err(status) => Err(status.message().to_owned()),
+            }
+        };
+        join_all(nodes.iter().map(|node| ask(*node).map(|reply| (*node, reply)))).await
     }
 
     async fn ask_all<R: prost::Message + Default>(&self, kind: u32, body: Bytes, within: Duration) -> Vec<(NodeId, R)> {

@@ -12,7 +12,9 @@ mod versions;
 pub use self::peers::MAX_MESSAGE_BYTES;
 pub(crate) use self::{
     clocks::PeerClocks,
-    forwarding::{ATTEMPTS, Attempts, DISK_FULL, DISK_LATENCY, FINDINGS, HANDED_OVER, REACHED, ROUND_TRIP},
+    forwarding::{
+        ATTEMPTS, Attempts, DISK_FULL, DISK_LATENCY, FINDINGS, FITNESS, Fitness, HANDED_OVER, REACHED, ROUND_TRIP,
+    },
     handovers::{Handover, Handovers},
     members::{ANY_NODE, MEMBER_STATE, SUPERSEDED},
     peers::GrpcPeers,

@@ -96,6 +96,9 @@ struct Gauges {
     applied_index: Number,
     leads: Number,
     has_leader: Number,
+    serving: Number,
+    follower_late: Family<Label, Number>,
+    history_stopped: Number,
     cluster_version: Number,
     differing_ledgers: Number,
     frozen_transactions: Number,
@@ -172,6 +175,9 @@ impl Metrics {
         register(all, "applied_index", &gauges.applied_index);
         register(all, "leads", &gauges.leads);
         register(all, "has_leader", &gauges.has_leader);
+        register(all, "serving", &gauges.serving);
+        register(all, "follower_late_seconds", &gauges.follower_late);
+        register(all, "history_stopped", &gauges.history_stopped);
         register(all, "cluster_version", &gauges.cluster_version);
         register(all, "differing_ledgers", &gauges.differing_ledgers);
         register(all, "frozen_transactions", &gauges.frozen_transactions);
@@ -272,6 +278,12 @@ impl Metrics {
         gauges.applied_index.set(stats.applied_index as f64);
         gauges.leads.set(f64::from(u8::from(stats.leads)));
         gauges.has_leader.set(f64::from(u8::from(stats.has_leader)));
+        gauges.serving.set(f64::from(u8::from(stats.is_serving)));
+        gauges.history_stopped.set(f64::from(u8::from(stats.has_stopped_history)));
+        gauges.follower_late.clear();
+        for (node, time) in stats.late_nodes {
+            gauges.follower_late.get_or_create(&[("follower", node.to_string())]).set(time.as_secs_f64());
+        }
         let version = services.version();
         gauges.cluster_version.set(version.cluster_version.into());
         gauges.differing_ledgers.set(version.differs_from.len() as f64);

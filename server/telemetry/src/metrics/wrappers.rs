@@ -270,6 +270,10 @@ impl History for MeasuredHistory {
         self.inner.flush();
     }
 
+    fn problem(&self) -> Option<String> {
+        self.inner.problem()
+    }
+
     fn search(&self, query: HistoryQuery) -> BoxFuture<'_, Result<HistoryPage, String>> {
         self.inner.search(query)
     }
