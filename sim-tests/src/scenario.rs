@@ -37,7 +37,7 @@ impl Scenario {
         let drawn = match self.kind {
             Kind::Short => Plan::draw_short(self.seed, self.flaw),
             Kind::Long => Plan::draw_long(self.seed, self.flaw),
-            Kind::Scripted => return None,
+            Kind::Scripted | Kind::Narrow => return None,
         };
         Some(self.overrides.apply(drawn))
     }
@@ -45,7 +45,7 @@ impl Scenario {
     /// # Errors
     /// A scripted run has options that it would ignore.
     pub fn check(&self) -> Result<(), String> {
-        if self.kind == Kind::Scripted && *self != Self::new(self.kind, self.seed) {
+        if self.kind.is_scripted() && *self != Self::new(self.kind, self.seed) {
             return Err("a scripted run has no plan, so it takes neither --flaw nor limits".to_owned());
         }
         Ok(())
@@ -53,7 +53,7 @@ impl Scenario {
 
     /// The thread must be a new one, because hash maps take their order from it.
     pub(crate) fn run(&self, full_trace: bool) -> Report {
-        self.plan().map_or_else(|| scripts::run(self.seed), |plan| run::run(plan, full_trace))
+        self.plan().map_or_else(|| scripts::run(self.kind, self.seed), |plan| run::run(plan, full_trace))
     }
 
     /// The command that runs it again.

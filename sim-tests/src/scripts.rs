@@ -12,7 +12,9 @@ use rand::rngs::StdRng;
 use crate::{
     bad_day, failovers,
     history::{Event, History, now},
-    members, minority, old_folders, points,
+    members, minority, old_folders,
+    plan::Kind,
+    points,
     randomness::stream,
     report::Report,
     restore, waiting, web,
@@ -28,7 +30,10 @@ pub(crate) struct Script {
 }
 
 /// The seeds take them in turn.
-fn all() -> Vec<Script> {
+fn all(kind: Kind) -> Vec<Script> {
+    if kind == Kind::Narrow {
+        return minority::NARROW_SCRIPTS.to_vec();
+    }
     let others = [restore::SCRIPT, members::SCRIPT];
     [
         bad_day::SCRIPTS.as_slice(),
@@ -43,13 +48,13 @@ fn all() -> Vec<Script> {
     .concat()
 }
 
-pub(crate) fn names() -> Vec<&'static str> {
-    all().into_iter().map(|script| script.name).collect()
+pub(crate) fn names(kind: Kind) -> Vec<&'static str> {
+    all(kind).into_iter().map(|script| script.name).collect()
 }
 
 /// The thread must be a new one, because hash maps take their order from it.
-pub(crate) fn run(seed: u64) -> Report {
-    let scripts = all();
+pub(crate) fn run(kind: Kind, seed: u64) -> Report {
+    let scripts = all(kind);
     let Script { name, invariant, play } = scripts[usize::try_from(seed % scripts.len() as u64).expect("it is small")];
     let mut runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
     runtime.set_time_limit(Duration::from_secs(600));

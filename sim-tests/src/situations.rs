@@ -28,7 +28,7 @@ pub fn required(kind: Kind) -> Vec<&'static str> {
     match kind {
         Kind::Short => OF_SHORT_AND_LONG_RUNS.to_vec(),
         Kind::Long => [OF_SHORT_AND_LONG_RUNS, OF_LONG_RUNS].concat(),
-        Kind::Scripted => scripts::names(),
+        Kind::Scripted | Kind::Narrow => scripts::names(kind),
     }
 }
 

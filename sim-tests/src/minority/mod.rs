@@ -1,18 +1,22 @@
 //! A minority of the nodes stays faulty, in sequences that random runs draw too seldom.
 
 mod handovers;
+mod health;
 pub(crate) mod links;
+mod narrow;
 mod watching;
 
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use madsim::{
     net::NetSim,
     runtime::{Handle, NodeHandle},
 };
+use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
-use verdict_client::{Outcome, ResourceName, Verdict, Xid};
+use verdict_client::{Outcome, ResourceName, SagaStep, Verdict, Xid};
 use verdict_engine::{Options, ParticipantAddress};
 use verdict_participant::{ParticipantOptions, Participants};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
@@ -26,6 +30,8 @@ use crate::{
 
 const PROGRESS: &str = "I7 nothing is blocked for long while a minority is faulty";
 const STAYING: &str = "I36 a leader stays if no other node would do better";
+const NARROW: &str = "I44 replication advances on any link that carries bytes";
+const HEALTH: &str = "I45 late nodes are named, and commits go on without a node that may be stopped";
 const WATCHING: &str = "a watcher receives every event or a gap";
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -76,6 +82,24 @@ pub(crate) const SCRIPTS: [Script; 8] = [
     },
 ];
 
+pub(crate) const NARROW_SCRIPTS: [Script; 3] = [
+    Script {
+        name: "! a large entry crossed narrow links",
+        invariant: NARROW,
+        play: |random, _| Box::pin(narrow::a_large_entry_crosses_narrow_links(random)),
+    },
+    Script {
+        name: "! a follower caught up over a narrow link",
+        invariant: NARROW,
+        play: |random, _| Box::pin(narrow::a_follower_catches_up_over_a_narrow_link(random)),
+    },
+    Script {
+        name: "! an operator asked whether a node can be stopped",
+        invariant: HEALTH,
+        play: |random, _| Box::pin(health::a_node_is_stopped_with_consent(random)),
+    },
+];
+
 /// Nodes with default timeouts, and the participants of [`RESOURCES`].
 struct World {
     verdict: Verdict,
@@ -89,6 +113,7 @@ struct Node {
     machine: NodeHandle,
     /// The participants as this node reaches them.
     services: Services,
+    disk: Arc<Mutex<SimDisk>>,
 }
 
 fn name(resource: &str) -> ResourceName {
@@ -104,12 +129,14 @@ impl Node {
         let endpoint = || ParticipantAddress::Endpoint("http://10.3.1.1:7200".to_owned());
         options.resources = RESOURCES.iter().map(|resource| (name(resource), endpoint())).collect();
         options.resources.extend(attached.iter().map(|resource| (name(resource), ParticipantAddress::Stream)));
+        options.resources.insert(name("approval"), ParticipantAddress::Endpoint("signal".to_owned()));
         let services = Services(participants.0.iter().map(|(name, it)| (*name, it.with_own_link())).collect());
         let links = Arc::new(Links { services: services.clone(), network: Arc::clone(network) });
-        let disk = SimDisk::new();
-        let serve = move || serve_node(options.clone(), disk.clone(), Arc::clone(&links) as _);
+        let disk = Arc::new(Mutex::new(SimDisk::new()));
+        let mounted = Arc::clone(&disk);
+        let serve = move || serve_node(options.clone(), mounted.lock().clone(), Arc::clone(&links) as _);
         let machine = Handle::current().create_node().ip(node_address(node).ip()).init(serve).build();
-        Self { machine, services }
+        Self { machine, services, disk }
     }
 
     fn lose(&self, resource: &str) {
@@ -122,6 +149,14 @@ impl Node {
 
     fn kill(&self) {
         Handle::current().kill(self.machine.id());
+    }
+
+    fn lose_folder(&self) {
+        *self.disk.lock() = SimDisk::new();
+    }
+
+    fn restart(&self) {
+        Handle::current().restart(self.machine.id());
     }
 }
 
@@ -190,6 +225,17 @@ impl World {
         }
         assert_eq!(transaction.commit().await.expect("the cluster decides").outcome, Outcome::Committed);
         xid
+    }
+
+    /// It waits for an approval, so its payloads stay in the ledger. They all travel in one entry.
+    async fn start_saga(&self, bytes: usize) {
+        const STEPS: usize = 16;
+        let mut saga = self.verdict.saga(format!("{:x}", madsim::rand::random::<u64>())).time_limit(SECOND * 300);
+        saga.step(SagaStep::raw("approval", Bytes::new())).expect("the step is valid");
+        for _ in 0..STEPS {
+            saga.step(SagaStep::raw("seats", vec![b'.'; bytes / STEPS].into())).expect("the step is valid");
+        }
+        saga.start().await.expect("the cluster accepts it");
     }
 
     async fn commit_in_time(&self, after: &str) -> Xid {

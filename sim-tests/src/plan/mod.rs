@@ -50,6 +50,15 @@ pub enum Kind {
     Long,
     /// One of the scripts, such as a restore or a deadlock, with random details
     Scripted,
+    /// Scripts with large entries and snapshots on links of little bandwidth, and with nodes that take no part
+    Narrow,
+}
+
+impl Kind {
+    #[must_use]
+    pub fn is_scripted(self) -> bool {
+        matches!(self, Self::Scripted | Self::Narrow)
+    }
 }
 
 /// The name on the command line.

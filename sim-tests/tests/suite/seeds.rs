@@ -20,12 +20,13 @@ use verdict_sim_tests::{
 
 use crate::sim;
 
-const KINDS: [Kind; 3] = [Kind::Short, Kind::Long, Kind::Scripted];
+const KINDS: [Kind; 4] = [Kind::Short, Kind::Long, Kind::Scripted, Kind::Narrow];
 const FIXED_SEEDS: u64 = 700;
 /// The number of transactions that the fixed long seeds decide, at least.
 const DECIDED: u64 = 100_000;
 /// The number of new seeds of each kind.
-const NEW_SEEDS: [(Kind, u64); 3] = [(Kind::Short, 5_000), (Kind::Long, 60), (Kind::Scripted, 280)];
+const NEW_SEEDS: [(Kind, u64); 4] =
+    [(Kind::Short, 5_000), (Kind::Long, 60), (Kind::Scripted, 280), (Kind::Narrow, 300)];
 
 fn from_env(name: &str) -> Option<u64> {
     env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
@@ -40,7 +41,7 @@ fn the_same_seed_gives_the_same_history() {
     for kind in KINDS {
         for scenario in (1..=20).map(|seed| Scenario::new(kind, seed)) {
             let (one, other) = (sim().run(&scenario), sim().run(&scenario));
-            assert!(kind == Kind::Scripted || one.lines > 100, "seed {scenario} did nothing");
+            assert!(kind.is_scripted() || one.lines > 100, "seed {scenario} did nothing");
             assert_eq!((one.hash, one.lines), (other.hash, other.lines), "seed {scenario} differs from itself");
         }
     }

@@ -18,7 +18,7 @@ const TABLE_HEAD: &str = "\
 
 This table shows how many fresh seeds [the simulation](simulation.md#seeded-bugs) needed to find each seeded bug.
 `cargo sim mutants --record` writes it. The search starts at a seed taken from the clock, and repeats a round of 10 short,
-4 scripted and 1 long run until one fails. That run must pass without the bug. The column *seeds* has its kind, and counts the runs of
+4 scripted, 3 narrow and 1 long run until one fails. That run must pass without the bug. The column *seeds* has its kind, and counts the runs of
 that kind. Each number is one sample, so another search may need several times as many.
 
 A *wrapper* changes the behaviour of a public interface of the product. An *edit* changes the code in a copy of the workspace.

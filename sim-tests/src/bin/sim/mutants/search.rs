@@ -9,8 +9,8 @@ use verdict_sim_tests::{
     seeded_bugs::{How, SeededBug},
 };
 
-/// The seeds of one round. Each kind takes about a third of its time.
-pub(super) const ROUND: [(Kind, u64); 3] = [(Kind::Short, 10), (Kind::Scripted, 4), (Kind::Long, 1)];
+/// The seeds of one round.
+pub(super) const ROUND: [(Kind, u64); 4] = [(Kind::Short, 10), (Kind::Scripted, 4), (Kind::Narrow, 3), (Kind::Long, 1)];
 
 /// A seed that found the bug.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use verdict_sim_tests::{plan::Kind, runner, scenario::Scenario, shrink};
+use verdict_sim_tests::{runner, scenario::Scenario, shrink};
 
 use super::refuse_usage;
 
@@ -18,7 +18,7 @@ pub(super) struct Options {
 
 pub(super) fn shrink(options: &Options) -> ExitCode {
     let scenario = &options.scenario;
-    if scenario.kind == Kind::Scripted {
+    if scenario.kind.is_scripted() {
         refuse_usage("a scripted run has no plan that could be made smaller");
     }
     let budget = Duration::from_secs(options.budget);
