@@ -30,6 +30,6 @@ pub use raft::options::{Options, StartOptions};
 pub use raft::replica::{Applied, Replica, read_entries, since_reply};
 pub use raft::roster::Roster;
 pub use raft::section_files::{SectionFile, SectionFiles};
-pub use raft::state_machine::{DecodeError, Section, StateMachine};
+pub use raft::state_machine::{DecodeError, Pieces, Section, SectionInPieces, StateMachine};
 pub use raft::status::{Member, NodeId, Position, Role, Status};
 pub use runtime::spawn_blocking;

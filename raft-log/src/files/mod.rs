@@ -22,6 +22,7 @@ mod marks;
 mod reading;
 mod real_disk;
 mod recovery;
+mod section_reader;
 mod segment;
 mod slots;
 mod snapshot_store;

@@ -15,12 +15,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::{io, iter};
 
 use bytes::{Buf, BufMut, Bytes};
 
 use super::common::{UNFINISHED, append_checksum, replace_file, strip_checksum, u16_at, u32_at, u64_at};
-use super::disk::Disk;
+use super::disk::{Disk, DiskFile};
+use super::section_reader::{PIECE_BYTES, SectionReader};
 use super::storage_error::{Damage, IoContext, StorageError};
+use crate::Pieces;
 
 pub(super) const MANIFEST: &str = "snapshot.manifest";
 const MANIFEST_MAGIC: &[u8; 4] = b"vman";
@@ -69,8 +72,46 @@ impl StoredSection {
         format!("section-{}-{:08x}-{:x}.sec", self.id.0, self.crc, self.len)
     }
 
+    fn header(&self) -> Vec<u8> {
+        let mut header = Vec::with_capacity(SECTION_HEADER);
+        header.put_slice(SECTION_MAGIC);
+        header.put_u16_le(VERSION);
+        header.put_u16_le(0);
+        header.put_u64_le(self.len);
+        header.put_u32_le(self.crc);
+        append_checksum(&mut header);
+        header
+    }
+
+    /// Checks the first bytes of its file, and the size of the file.
+    fn check_header(&self, start: &[u8], size: u64) -> Result<(), StorageError> {
+        let name = self.file();
+        let header = start.get(..SECTION_HEADER).and_then(strip_checksum);
+        if header.is_none() || &start[..4] != SECTION_MAGIC {
+            return Err(Damage::whole(&name, 0, "its header's checksum is wrong").into());
+        }
+        let version = u16_at(start, 4);
+        if version > VERSION {
+            return Err(StorageError::Newer { file: name, offset: 0, found: version, supported: VERSION });
+        }
+        if (u64_at(start, 8), u32_at(start, 16)) != (self.len, self.crc) || size - SECTION_HEADER as u64 != self.len {
+            return Err(Damage::whole(&name, SECTION_HEADER as u64, "its checksum is wrong").into());
+        }
+        Ok(())
+    }
+
+    fn open(&self, disk: &dyn Disk) -> Result<SectionReader, StorageError> {
+        let name = self.file();
+        let file = open_file(disk, &name)?.ok_or_else(|| Damage::whole(&name, 0, "it is missing"))?;
+        let size = file.size().context("measuring", &name)?;
+        let mut start = vec![0; usize::try_from(size).unwrap_or(usize::MAX).min(SECTION_HEADER)];
+        file.read_at(0, &mut start).context("reading", &name)?;
+        self.check_header(&start, size)?;
+        Ok(SectionReader::new(file, name, SECTION_HEADER as u64..size, self.crc))
+    }
+
     /// Reads a part of the body, without a check.
-    pub(crate) fn read_range(&self, disk: &dyn Disk, offset: u64, length: usize) -> std::io::Result<Bytes> {
+    pub(crate) fn read_range(&self, disk: &dyn Disk, offset: u64, length: usize) -> io::Result<Bytes> {
         let mut bytes = vec![0; length];
         disk.open(&self.file())?.read_at(SECTION_HEADER as u64 + offset, &mut bytes)?;
         Ok(bytes.into())
@@ -171,6 +212,35 @@ impl SnapshotStore {
         Ok(section)
     }
 
+    /// Like [`Self::put`], and holds only one piece of the body at a time.
+    pub fn put_pieces(&mut self, id: SectionId, pieces: Pieces) -> Result<StoredSection, StorageError> {
+        if let Some(section) = self.stored.get(&id) {
+            return Ok(section.clone());
+        }
+        // The name of the file has the checksum and the length, which are known only at the end.
+        let unfinished = format!("section-{}{UNFINISHED}", id.0);
+        let mut pieces = pieces.map(|piece| piece.context("encoding", &unfinished)).peekable();
+        let first = pieces.next().transpose()?.unwrap_or_default();
+        if pieces.peek().is_none() {
+            return self.put(id, || first);
+        }
+        let mut file = self.disk.create(&unfinished).context("creating", &unfinished)?;
+        let mut section = StoredSection::of(id, &[]);
+        file.write_at(0, &[0; SECTION_HEADER]).context("writing", &unfinished)?;
+        for piece in iter::once(Ok(first)).chain(pieces) {
+            let piece = piece?;
+            file.write_at(SECTION_HEADER as u64 + section.len, &piece).context("writing", &unfinished)?;
+            section.crc = crc32c::crc32c_append(section.crc, &piece);
+            section.len += piece.len() as u64;
+        }
+        file.write_at(0, &section.header()).context("writing", &unfinished)?;
+        file.sync().map_err(|e| StorageError::sync(&unfinished, e))?;
+        self.disk.rename(&unfinished, &section.file()).context("renaming", &unfinished)?;
+        self.disk.sync_dir().map_err(|e| StorageError::sync("the data directory", e))?;
+        self.stored.insert(section.id.clone(), section.clone());
+        Ok(section)
+    }
+
     /// Stores a section that a peer offered; durable on return. Does nothing if it is already stored.
     ///
     /// # Errors
@@ -194,14 +264,7 @@ impl SnapshotStore {
 
     /// Replaces the file if there is one.
     pub(crate) fn write(&mut self, section: &StoredSection, body: &[u8]) -> Result<(), StorageError> {
-        let mut header = Vec::with_capacity(SECTION_HEADER);
-        header.put_slice(SECTION_MAGIC);
-        header.put_u16_le(VERSION);
-        header.put_u16_le(0);
-        header.put_u64_le(section.len);
-        header.put_u32_le(section.crc);
-        append_checksum(&mut header);
-        replace_file(&*self.disk, &section.file(), &[&header, body])?;
+        replace_file(&*self.disk, &section.file(), &[&section.header(), body])?;
         self.stored.insert(section.id.clone(), section.clone());
         Ok(())
     }
@@ -212,6 +275,23 @@ impl SnapshotStore {
     /// `Damage` if it is damaged or missing. It then counts as not stored, so that it can be stored again. `Newer`.
     pub fn read(&mut self, section: &StoredSection) -> Result<Bytes, StorageError> {
         let read = Self::read_checked(&*self.disk, section);
+        self.forget_if_damaged(section, read)
+    }
+
+    /// Like [`Self::read`]. A long section is checked now, and read and checked again as its pieces are taken.
+    pub fn read_pieces(&mut self, section: &StoredSection) -> Result<Pieces, StorageError> {
+        if section.len <= PIECE_BYTES as u64 {
+            return Ok(Box::new(iter::once(Ok(self.read(section)?))));
+        }
+        let checked = section.open(&*self.disk).and_then(SectionReader::check);
+        Ok(Box::new(self.forget_if_damaged(section, checked)?.map(|piece| piece.map_err(io::Error::from))))
+    }
+
+    fn forget_if_damaged<T>(
+        &mut self,
+        section: &StoredSection,
+        read: Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
         if matches!(read, Err(StorageError::Damage(_))) && self.stored.get(&section.id) == Some(section) {
             self.stored.remove(&section.id);
         }
@@ -221,18 +301,9 @@ impl SnapshotStore {
     pub(crate) fn read_checked(disk: &dyn Disk, section: &StoredSection) -> Result<Bytes, StorageError> {
         let name = section.file();
         let bytes = read_whole(disk, &name)?.ok_or_else(|| Damage::whole(&name, 0, "it is missing"))?;
-        let header = bytes.get(..SECTION_HEADER).and_then(strip_checksum);
-        if header.is_none() || &bytes[..4] != SECTION_MAGIC {
-            return Err(Damage::whole(&name, 0, "its header's checksum is wrong").into());
-        }
-        let version = u16_at(&bytes, 4);
-        if version > VERSION {
-            return Err(StorageError::Newer { file: name, offset: 0, found: version, supported: VERSION });
-        }
+        section.check_header(&bytes, bytes.len() as u64)?;
         let body = bytes.slice(SECTION_HEADER..);
-        let len = u64_at(&bytes, 8);
-        let crc = u32_at(&bytes, 16);
-        if (len, crc) != (section.len, section.crc) || StoredSection::of(section.id.clone(), &body) != *section {
+        if crc32c::crc32c(&body) != section.crc {
             return Err(Damage::whole(&name, SECTION_HEADER as u64, "its checksum is wrong").into());
         }
         Ok(body)
@@ -262,7 +333,7 @@ impl SnapshotStore {
 
     pub(crate) fn remove(&mut self, section: &StoredSection) -> Result<(), StorageError> {
         match self.disk.remove(&section.file()) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             removed => removed.context("removing", &section.file())?,
         }
         self.stored.remove(&section.id);
@@ -270,12 +341,16 @@ impl SnapshotStore {
     }
 }
 
+fn open_file(disk: &dyn Disk, name: &str) -> Result<Option<Box<dyn DiskFile>>, StorageError> {
+    match disk.open(name) {
+        Ok(file) => Ok(Some(file)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StorageError::of("opening", name, error)),
+    }
+}
+
 fn read_whole(disk: &dyn Disk, name: &str) -> Result<Option<Bytes>, StorageError> {
-    let file = match disk.open(name) {
-        Ok(file) => file,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(StorageError::of("opening", name, error)),
-    };
+    let Some(file) = open_file(disk, name)? else { return Ok(None) };
     let size = file.size().context("measuring", name)?;
     let mut bytes = vec![0; usize::try_from(size).expect("snapshots fit into memory")];
     file.read_at(0, &mut bytes).context("reading", name)?;

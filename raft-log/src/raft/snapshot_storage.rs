@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::section_files::SectionFiles;
-use super::state_machine::{Section, StateMachine};
+use super::state_machine::{SectionInPieces, StateMachine};
 use super::types::{LogId, SnapshotMeta};
 use super::wire::SectionInfo;
 use crate::files::{Damage, Manifest, SectionId, SnapshotStore, StorageError, StoredSection};
@@ -158,7 +158,7 @@ impl SnapshotStorage {
                 if M::stays_on_disk(section.id.as_str()) && M::check_file(files.keep(section)).is_ok() {
                     continue;
                 }
-                match store.read(section) {
+                match store.read_pieces(section) {
                     Err(StorageError::Damage(damage)) => (found, state.lock().current) = (Some(damage), None),
                     read => drop(read?),
                 }
@@ -176,11 +176,13 @@ impl SnapshotStorage {
             if M::stays_on_disk(&section.id) {
                 files.push(self.files.keep(&stored_section(section)?));
             } else {
-                bodies.push((section.id.clone(), self.read_section(section).await?));
+                let stored = stored_section(section)?;
+                let pieces = self.with_store(move |store| store.read_pieces(&stored)).await?;
+                bodies.push(SectionInPieces { id: section.id.clone(), pieces });
             }
         }
         runtime::spawn_blocking(move || {
-            let mut decoded = M::decode(bodies).map_err(io::Error::other)?;
+            let mut decoded = M::decode_pieces(bodies)?;
             M::add_files(&mut decoded, files).map(|()| decoded)
         })
         .await?
@@ -188,17 +190,17 @@ impl SnapshotStorage {
 
     /// Encodes and stores the sections that are not stored yet, then makes the snapshot the current one unless a newer
     /// one is.
-    pub(crate) async fn write(&self, meta: SnapshotMeta, sections: Vec<Section>) -> io::Result<()> {
+    pub(crate) async fn write(&self, meta: SnapshotMeta, sections: Vec<SectionInPieces>) -> io::Result<()> {
         let before = self.current().map(|(_, sections)| sections).unwrap_or_default();
         let before: BTreeMap<&str, &SectionInfo> = before.iter().map(|section| (&*section.id, section)).collect();
         let mut made = Vec::with_capacity(sections.len());
-        for Section { id, body } in sections {
+        for SectionInPieces { id, pieces } in sections {
             if let Some(known) = before.get(&*id).filter(|_| self.files.stays_on_disk(&id)) {
                 made.push(SectionInfo::clone(known));
                 continue;
             }
             // One call for each section, so that other operations can use the store in between.
-            let section = self.with_store(move |store| store.put(SectionId::new(id)?, body)).await?;
+            let section = self.with_store(move |store| store.put_pieces(SectionId::new(id)?, pieces)).await?;
             made.push(section_info(&section));
         }
         let new = made.iter().filter(|section| !before.contains_key(&*section.id));

@@ -51,6 +51,23 @@ pub trait StateMachine: Send + 'static {
     /// Replaces the state, possibly with an identical one.
     fn restore(&mut self, decoded: Self::Decoded);
 
+    /// Like `encode`, for sections that are too long to be in memory beside the state. The replica calls this method.
+    fn encode_pieces(snapshot: Self::Snapshot) -> Vec<SectionInPieces> {
+        Self::encode(snapshot).into_iter().map(SectionInPieces::from).collect()
+    }
+
+    /// Like `decode`, for such sections. The replica calls this method, which may block.
+    ///
+    /// # Errors
+    /// That of a piece, or one with a [`DecodeError`].
+    fn decode_pieces(sections: Vec<SectionInPieces>) -> std::io::Result<Self::Decoded> {
+        let mut bodies = Vec::new();
+        for SectionInPieces { id, pieces } in sections {
+            bodies.push((id, pieces.collect::<std::io::Result<Vec<_>>>()?.concat().into()));
+        }
+        Self::decode(bodies).map_err(std::io::Error::other)
+    }
+
     /// Whether a section goes to `add_files` instead of `decode`.
     #[doc(hidden)]
     fn stays_on_disk(_id: &str) -> bool {
@@ -96,6 +113,27 @@ impl Section {
 impl std::fmt::Debug for Section {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Section").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// The bytes of a section, which are encoded or read on demand. Use nothing after an error.
+pub type Pieces = Box<dyn Iterator<Item = std::io::Result<Bytes>> + Send>;
+
+/// A [`Section`] that is never in memory as a whole.
+pub struct SectionInPieces {
+    pub id: String,
+    pub pieces: Pieces,
+}
+
+impl From<Section> for SectionInPieces {
+    fn from(Section { id, body }: Section) -> Self {
+        Self { id, pieces: Box::new(std::iter::once_with(body).map(Ok)) }
+    }
+}
+
+impl std::fmt::Debug for SectionInPieces {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SectionInPieces").field("id", &self.id).finish_non_exhaustive()
     }
 }
 

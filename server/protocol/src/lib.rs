@@ -52,6 +52,7 @@ pub use facts::{BackupEnd, Fact, Facts, LateDoubt, MemberStep, PointKind, Resolv
 pub use formats::{
     codec::VersionedEntry,
     digest::{Digester, branches_digest},
+    pieces::Pieces,
     snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError, add_tables, read_sections},
     upgrade::apply_versioned,
     version::ClusterVersion,
@@ -79,7 +80,7 @@ pub use log_clock::LogClock;
 pub use resource::{Endpoint, ResourceKind};
 pub use restore::{
     backup::{
-        Backup, BackupError, is_whole_table, open_backup, open_split_backup, open_without_tables, table_names,
+        Backup, BackupError, BackupSummary, check_backup, is_whole_table, open_backup, open_split_backup, table_names,
         write_backup, write_split_backup,
     },
     ledger::{RestoreError, RestorePlan, RestoreStage},

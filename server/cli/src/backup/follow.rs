@@ -21,7 +21,7 @@ use tokio::{
 use verdict_admin::connect::{ClientError, Target};
 use verdict_client::{CallError, RefusalCode, Verdict, with_causes};
 use verdict_proto::v1::{LogBatch, ReadLogRequest, ReadSnapshotRequest};
-use verdict_protocol::{is_whole_table, open_without_tables};
+use verdict_protocol::{check_backup, is_whole_table};
 use verdict_support::{listener, shutdown::StopSignals};
 use verdict_telemetry::metrics::catalog::{BACKUP_LAG, Metric};
 
@@ -237,7 +237,7 @@ async fn fetch_snapshot(cluster: &Verdict, folder: &Folder, checks: bool) -> io:
         })?;
     }
     block_in_place(|| {
-        let ledger = open_without_tables(&source(file.reopen()?)?)?.ledger;
+        let ledger = check_backup(&source(file.reopen()?)?)?.backup.ledger;
         folder.claim(&ledger.cluster().map(|it| it.0).unwrap_or_default(), ledger.incarnation())?;
         Ok(folder.keep(file, SNAPSHOT)?.metadata()?.len())
     })

@@ -24,7 +24,7 @@ use thiserror::Error;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use verdict_admin::connect::ClientError;
 use verdict_engine::backup::read_survivor;
-use verdict_protocol::{Backup, Command, LogTime, Source, VersionedEntry, open_backup, write_backup};
+use verdict_protocol::{Backup, Command, LogTime, Source, VersionedEntry, check_backup, open_backup, write_backup};
 use verdict_raft_log::{
     NodeId,
     files::{Disk, RealDisk},
@@ -147,7 +147,8 @@ impl TakeBackup {
             tail = self.write(write) => tail?,
             _ = stopped => return Ok(ExitCode::from(INTERRUPTED)),
         };
-        let backup = open(new.path()).map_err(cannot("verify", &self.file))?;
+        let checked = new.reopen().and_then(source).and_then(|file| check_backup(&file));
+        let checked = checked.map_err(cannot("verify", &self.file))?;
         persist(new, &self.file).map_err(cannot("write", &self.file))?;
         let file = self.file.display();
         let text = |view: &BackupView| {
@@ -156,7 +157,8 @@ impl TakeBackup {
                 view.text()
             )
         };
-        print(self.client.output, &BackupView { tail, ..BackupView::of(&backup) }, text).map_err(ClientError::from)?;
+        let view = BackupView { tail, open_transactions: checked.open_transactions, ..BackupView::of(&checked.backup) };
+        print(self.client.output, &view, text).map_err(ClientError::from)?;
         Ok(ExitCode::SUCCESS)
     }
 

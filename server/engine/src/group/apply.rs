@@ -4,10 +4,10 @@ use std::{io, mem, sync::Arc};
 
 use bytes::Bytes;
 use verdict_protocol::{
-    Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, SagaRecord, VersionedEntry, Xid, add_tables,
-    apply_versioned, check_table, encode_response, is_table, take_ended_commits,
+    Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, SagaRecord, SnapshotError, VersionedEntry, Xid,
+    add_tables, apply_versioned, check_table, encode_response, is_table, take_ended_commits,
 };
-use verdict_raft_log::{DecodeError, Position, Section, SectionFile, StateMachine};
+use verdict_raft_log::{DecodeError, Position, Section, SectionFile, SectionInPieces, StateMachine};
 
 use super::{EventBuffer, Group, GroupState, digests, tables::named_source};
 use crate::{History, commit_details, saga_details};
@@ -124,15 +124,28 @@ impl StateMachine for LedgerStateMachine {
         (self.group.lock().ledger.snapshot(), self.history.clone())
     }
 
-    fn encode((frozen, history): Self::Snapshot) -> Vec<Section> {
+    fn encode(_: Self::Snapshot) -> Vec<Section> {
+        unreachable!("the replica calls encode_pieces")
+    }
+
+    fn encode_pieces((frozen, history): Self::Snapshot) -> Vec<SectionInPieces> {
         if let Some(history) = history {
             history.flush();
         }
-        frozen.sections().into_iter().map(|(id, body)| Section { id, body }).collect()
+        frozen.sections_in_pieces().into_iter().map(|(id, pieces)| SectionInPieces { id, pieces }).collect()
     }
 
     fn decode(sections: Vec<(String, Bytes)>) -> Result<DecodedSnapshot, DecodeError> {
-        DecodedSnapshot::decode(sections).map_err(|error| DecodeError::caused_by("the ledger's snapshot", error))
+        DecodedSnapshot::decode(sections).map_err(undecodable)
+    }
+
+    fn decode_pieces(sections: Vec<SectionInPieces>) -> io::Result<DecodedSnapshot> {
+        let sections = sections.into_iter().map(|SectionInPieces { id, pieces }| (id, pieces)).collect();
+        DecodedSnapshot::decode_pieces(sections).map_err(|error| match error {
+            // The replica stops at a `DecodeError`, but another transfer can make up for a failed read.
+            SnapshotError::Unreadable { source, .. } => source,
+            error => io::Error::other(undecodable(error)),
+        })
     }
 
     fn stays_on_disk(id: &str) -> bool {
@@ -166,6 +179,10 @@ impl StateMachine for LedgerStateMachine {
             history.skip_to(index, at, actions);
         }
     }
+}
+
+fn undecodable(error: SnapshotError) -> DecodeError {
+    DecodeError::caused_by("the ledger's snapshot", error)
 }
 
 #[cfg(test)]

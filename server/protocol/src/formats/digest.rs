@@ -29,7 +29,7 @@ impl Digester {
             add(id, Box::new(move || table.digest()));
         }
         for (id, body) in snapshot.without_tables() {
-            add(id, Box::new(move || Sha256::digest(body()).into()));
+            add(id, Box::new(move || body.into_pieces().fold(Sha256::new(), Sha256::chain_update).finalize().into()));
         }
         whole.finalize().into()
     }

@@ -7,6 +7,7 @@ pub(crate) mod digest;
 mod format1;
 pub(crate) mod layout;
 mod losses;
+pub(crate) mod pieces;
 pub(crate) mod snapshot;
 pub(crate) mod upgrade;
 pub(crate) mod version;

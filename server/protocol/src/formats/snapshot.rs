@@ -22,16 +22,16 @@
 //! The store never writes a known name again, so names end with the cluster version (".v5"). Those that the releases of
 //! versions 1 and 4 wrote do not, and at version 4 this program writes the same names and bytes as that release.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{collections::BTreeMap, io, iter, sync::Arc};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
     codec::{self, advise, decode_whole},
     format1,
     losses::LossesSection,
+    pieces::{Encoder, Pieces, ReadError, Reader, encode_map},
 };
 use crate::{
     BranchId, ClusterId, ClusterVersion, Ledger, LogTime, OpenTransaction, Outcome, Phase, Remark, Secret, Settings,
@@ -62,6 +62,9 @@ const RESTORE: &str = "restore-at-";
 /// Encodes a section when its bytes are needed. A section that the store or the peer has already is never encoded.
 pub type SectionBody = Box<dyn FnOnce() -> Bytes + Send>;
 
+/// Takes each open transaction that is decoded.
+type AddOpen<'a> = &'a mut dyn FnMut(&mut Ledger, Xid, OpenTransaction);
+
 /// A cheap copy of the ledger, to be encoded on another thread. Transactions and buckets are shared until they change.
 #[derive(Debug)]
 pub struct LedgerSnapshot(Ledger);
@@ -77,6 +80,8 @@ pub enum SnapshotError {
     Version { id: String, found: u8 },
     #[error("section {id:?} is malformed: {source}")]
     Malformed { id: String, source: codec::Malformed },
+    #[error("section {id:?} cannot be read: {source}")]
+    Unreadable { id: String, source: io::Error },
     #[error("section {0:?} is not a valid table")]
     Table(String),
     #[error("section {0:?} has a name that no ledger gives")]
@@ -85,13 +90,13 @@ pub enum SnapshotError {
     Open(usize),
 }
 
-#[derive(Serialize, Deserialize)]
-pub(super) struct OpenSection<T = OpenTransaction> {
+/// The contents of the open section. From format 4, it has them in this order.
+pub(super) struct OpenSection {
     pub at: LogTime,
     pub index: u64,
     pub cluster: Option<ClusterId>,
     pub secret: Option<Secret>,
-    pub open: BTreeMap<Xid, T>,
+    pub open: BTreeMap<Xid, OpenTransaction>,
     pub sessions: Sessions,
     pub clocks: Clocks,
 }
@@ -166,14 +171,24 @@ impl LedgerSnapshot {
         // Only a node has tables on a disk, and its store has those already.
         let body = |table: Arc<dyn AnyTable>| Box::new(move || table.read_whole().expect("it is in memory")) as _;
         let tables = self.tables().into_iter().map(|(name, table)| (name, body(table)));
-        self.without_tables().into_iter().chain(tables).collect()
+        let whole = |encoder: Encoder| -> SectionBody { Box::new(|| encoder.into_whole()) };
+        self.without_tables().into_iter().map(|(name, encoder)| (name, whole(encoder))).chain(tables).collect()
+    }
+
+    /// Like [`Self::sections`], without ever holding all open transactions a second time.
+    #[must_use]
+    pub fn sections_in_pieces(self) -> Vec<(String, Pieces)> {
+        let read = |table: Arc<dyn AnyTable>| -> Pieces { Box::new(iter::once_with(move || table.read_whole())) };
+        let tables = self.tables().into_iter().map(|(name, table)| (name, read(table)));
+        let encode = |encoder: Encoder| -> Pieces { Box::new(encoder.into_pieces().map(Ok)) };
+        self.without_tables().into_iter().map(|(name, encoder)| (name, encode(encoder))).chain(tables).collect()
     }
 
     pub(crate) fn tables(&self) -> Vec<(String, Arc<dyn AnyTable>)> {
         self.0.keys.sealed.sections().chain(self.0.outcomes.sealed.sections()).collect()
     }
 
-    pub(crate) fn without_tables(self) -> Vec<(String, SectionBody)> {
+    pub(crate) fn without_tables(self) -> Vec<(String, Encoder)> {
         let mut ledger = self.0;
         let cluster_version = ledger.version;
         let format = if cluster_version == ClusterVersion::V1 {
@@ -185,48 +200,53 @@ impl LedgerSnapshot {
         let at = ledger.at;
         let index = ledger.index;
         let bucket_ms = ledger.settings.rules.bucket_ms;
-        let mut sections: Vec<(String, SectionBody)> = Vec::new();
+        let mut sections: Vec<(String, Encoder)> = Vec::new();
         let name = |prefix: &str, number: u64, width_ms: u64| {
             let sealed = number.saturating_add(1).saturating_mul(width_ms) <= at.as_millis();
             if sealed { format!("{prefix}{number}") } else { format!("{prefix}{number}-at-{index}") }
         };
         for (number, bucket) in ledger.outcomes.buckets {
-            sections.push((name(BUCKET, number, bucket_ms), Box::new(move || codec::encode(format, bucket.as_ref()))));
+            sections.push((
+                name(BUCKET, number, bucket_ms),
+                Encoder::at_once(move || codec::encode(format, bucket.as_ref())),
+            ));
         }
         let ahead = ledger.outcomes.ahead;
         if !ahead.is_empty() {
-            sections.push((format!("{AHEAD}{index}"), Box::new(move || codec::encode(format, ahead.as_ref()))));
+            sections.push((format!("{AHEAD}{index}"), Encoder::at_once(move || codec::encode(format, ahead.as_ref()))));
         }
         let width_ms = keys::width_ms(&ledger.settings.rules);
         for (number, bucket) in ledger.keys.committed {
-            sections.push((name(KEYS, number, width_ms), Box::new(move || bucket.encode(format))));
+            sections.push((name(KEYS, number, width_ms), Encoder::at_once(move || bucket.encode(format))));
         }
         let settings = ledger.settings;
         let version = ledger.settings_version;
         sections.push((
             format!("{SETTINGS}{version}"),
-            Box::new(move || codec::encode(format, &(version, settings.as_ref()))),
+            Encoder::at_once(move || codec::encode(format, &(version, settings.as_ref()))),
         ));
         if let Some(restore) = ledger.restored {
-            sections.push((format!("{RESTORE}{index}"), Box::new(move || codec::encode(format, restore.as_ref()))));
+            sections
+                .push((format!("{RESTORE}{index}"), Encoder::at_once(move || codec::encode(format, restore.as_ref()))));
         }
         let identities = ledger.identities;
         if !identities.is_empty() {
-            sections.push((format!("{IDENTITIES}{index}"), Box::new(move || codec::encode(format, &identities))));
+            sections
+                .push((format!("{IDENTITIES}{index}"), Encoder::at_once(move || codec::encode(format, &identities))));
         }
         let Failovers { servers, markers, services, losses, losses_index } = ledger.failovers;
         if !servers.is_empty() {
-            sections.push((format!("{SERVERS}{index}"), Box::new(move || codec::encode(format, &servers))));
+            sections.push((format!("{SERVERS}{index}"), Encoder::at_once(move || codec::encode(format, &servers))));
         }
         if !markers.is_empty() {
-            sections.push((format!("{MARKERS}{index}"), Box::new(move || codec::encode(format, &markers))));
+            sections.push((format!("{MARKERS}{index}"), Encoder::at_once(move || codec::encode(format, &markers))));
         }
         if !services.is_empty() {
-            sections.push((format!("{SERVICES}{index}"), Box::new(move || codec::encode(format, &services))));
+            sections.push((format!("{SERVICES}{index}"), Encoder::at_once(move || codec::encode(format, &services))));
         }
         if !losses.is_empty() {
             let body = move || LossesSection { index: losses_index, losses }.encode(format);
-            sections.push((format!("{LOSSES}{losses_index}"), Box::new(body)));
+            sections.push((format!("{LOSSES}{losses_index}"), Encoder::at_once(body)));
         }
         if cluster_version > ClusterVersion::V4 {
             sections.extend(ledger.open.take_sections(OPEN_PART, at, format));
@@ -234,19 +254,23 @@ impl LedgerSnapshot {
         }
         let remarks = ledger.remarks;
         if remarks.len() > 0 {
-            let body = move || {
-                let lists: Vec<(&Xid, &[Remark])> = remarks.iter().map(|(xid, list)| (xid, &**list)).collect();
-                codec::encode(format, &lists)
-            };
-            sections.push((format!("{REMARKS}{index}"), Box::new(body)));
+            let lists = move || remarks.iter().map(|(xid, list)| (*xid, Arc::clone(list))).collect();
+            let body = move || encode_map(&format.byte(), lists(), &());
+            sections.push((format!("{REMARKS}{index}"), Encoder::in_pieces(body)));
         }
         let audit = ledger.audit;
         if let Some(last) = audit.back() {
-            sections.push((format!("{AUDIT}{}", last.index), Box::new(move || codec::encode(format, audit.as_ref()))));
+            sections.push((
+                format!("{AUDIT}{}", last.index),
+                Encoder::at_once(move || codec::encode(format, audit.as_ref())),
+            ));
         }
         let facts = ledger.facts;
         if facts.index > 0 {
-            sections.push((format!("{FACTS}{}", facts.index), Box::new(move || codec::encode(format, facts.as_ref()))));
+            sections.push((
+                format!("{FACTS}{}", facts.index),
+                Encoder::at_once(move || codec::encode(format, facts.as_ref())),
+            ));
         }
         let cluster = ledger.cluster;
         let secret = ledger.secret;
@@ -254,10 +278,11 @@ impl LedgerSnapshot {
         let open = ledger.open;
         let clocks = ledger.clocks;
         let body = move || {
-            let open = open.iter().map(|(xid, transaction)| (*xid, &**transaction)).collect();
-            codec::encode(format, &OpenSection { at, index, cluster, secret, open, sessions, clocks })
+            let mut open: Vec<_> = open.iter().map(|(xid, transaction)| (*xid, Arc::clone(transaction))).collect();
+            open.sort_by_key(|(xid, _)| *xid);
+            encode_map(&(format.byte(), at, index, cluster, secret), open, &(&sessions, clocks))
         };
-        sections.push((format!("{OPEN}{index}"), Box::new(body)));
+        sections.push((format!("{OPEN}{index}"), Encoder::in_pieces(body)));
         if format > ClusterVersion::V4 {
             sections.iter_mut().for_each(|(id, _)| *id = format!("{id}{VERSION_SUFFIX}{cluster_version}"));
             // The open section comes first: a program of version 4 accepts its name, and reports the newer format.
@@ -273,7 +298,7 @@ pub fn read_sections(snapshot: LedgerSnapshot) -> impl ExactSizeIterator<Item = 
     let tables = snapshot.tables().into_iter();
     let tables = tables.map(|(name, table)| -> Read { Box::new(move || Ok((name, table.read_whole()?))) });
     let others = snapshot.without_tables().into_iter();
-    let others = others.map(|(name, body)| -> Read { Box::new(move || Ok((name, body()))) });
+    let others = others.map(|(name, body)| -> Read { Box::new(move || Ok((name, body.into_whole()))) });
     others.chain(tables).collect::<Vec<_>>().into_iter().map(|read| read())
 }
 
@@ -293,21 +318,40 @@ impl DecodedSnapshot {
     /// # Errors
     /// A [`SnapshotError`] for sections that are malformed, of a newer version, missing or misnamed.
     pub fn decode(sections: Vec<(String, Bytes)>) -> Result<Self, SnapshotError> {
+        let one_piece = |bytes| -> Pieces { Box::new(iter::once(Ok(bytes))) };
+        Self::decode_pieces(sections.into_iter().map(|(id, bytes)| (id, one_piece(bytes))).collect())
+    }
+
+    /// Like [`Self::decode`], and holds few bytes besides the ledger.
+    ///
+    /// # Errors
+    /// Those of [`Self::decode`], and one for a piece that cannot be read.
+    pub fn decode_pieces(sections: Vec<(String, Pieces)>) -> Result<Self, SnapshotError> {
+        Self::decode_with(sections, &mut |ledger, xid, open| ledger.open.insert(xid, Arc::new(open)))
+    }
+
+    pub(crate) fn decode_with(sections: Vec<(String, Pieces)>, add_open: AddOpen<'_>) -> Result<Self, SnapshotError> {
+        let open_sections = sections.iter().filter(|(id, _)| id.starts_with(OPEN)).count();
         let mut ledger = Ledger::new();
-        for (id, bytes) in &sections {
-            if is_table(id) {
-                ledger.open_table(id, &(Arc::new(bytes.clone()) as _)).map_err(|_| SnapshotError::Table(id.clone()))?;
+        for (id, pieces) in sections {
+            let unreadable = |source| SnapshotError::Unreadable { id: id.clone(), source };
+            let mut reader = Reader::new(pieces);
+            if is_table(&id) {
+                let table: Arc<dyn Source> = Arc::new(reader.rest().map_err(unreadable)?);
+                ledger.open_table(&id, &table).map_err(|_| SnapshotError::Table(id.clone()))?;
                 continue;
             }
-            let (name, suffix) = id.split_once(VERSION_SUFFIX).map_or((&**id, None), |(name, to)| (name, Some(to)));
-            let (&found, body) = bytes.split_first().unwrap_or((&ClusterVersion::V4.byte(), &[]));
+            let (name, suffix) = id.split_once(VERSION_SUFFIX).map_or((&*id, None), |(name, to)| (name, Some(to)));
+            let found = reader.byte().map_err(unreadable)?.unwrap_or(ClusterVersion::V4.byte());
             let unsupported = |found| SnapshotError::Version { id: id.clone(), found };
             let format = ClusterVersion::new(found.into()).ok_or_else(|| unsupported(found))?;
             let version: u8 = suffix.map_or(Ok(found), str::parse).map_err(|_| SnapshotError::Name(id.clone()))?;
             ledger.version = ClusterVersion::new(version.into()).ok_or_else(|| unsupported(version))?;
-            let is_known = ledger.read_section(name, format, body);
-            if !is_known.map_err(|source| SnapshotError::Malformed { id: id.clone(), source })? {
-                return Err(SnapshotError::Name(id.clone()));
+            match ledger.read_section(name, format, reader, add_open) {
+                Ok(true) => {}
+                Ok(false) => return Err(SnapshotError::Name(id)),
+                Err(ReadError::Malformed(source)) => return Err(SnapshotError::Malformed { id, source }),
+                Err(ReadError::Unreadable(source)) => return Err(unreadable(source)),
             }
         }
         for (id, table) in ledger.keys.sealed.sections().chain(ledger.outcomes.sealed.sections()) {
@@ -317,7 +361,7 @@ impl DecodedSnapshot {
         ledger.in_doubt = ledger.open.values().filter(|open| open.is_in_doubt()).count() as u64;
         ledger.index_open();
         ledger.keys.count_tenants();
-        match sections.iter().filter(|(id, _)| id.starts_with(OPEN)).count() {
+        match open_sections {
             1 => Ok(Self(ledger)),
             count => Err(SnapshotError::Open(count)),
         }
@@ -326,32 +370,51 @@ impl DecodedSnapshot {
 
 impl Ledger {
     /// Adds the contents of a section. Returns false if no section has this name.
-    fn read_section(&mut self, name: &str, format: ClusterVersion, body: &[u8]) -> Result<bool, codec::Malformed> {
-        let is_format1 = format == ClusterVersion::V1;
-        if name.starts_with(OPEN) {
-            let section: OpenSection = if is_format1 {
-                let (section, settings) = format1::decode_open(body)?;
-                self.settings = Arc::new(settings);
-                section
-            } else {
-                decode_whole(body)?
-            };
+    fn read_section(
+        &mut self,
+        name: &str,
+        format: ClusterVersion,
+        mut reader: Reader,
+        add_open: AddOpen<'_>,
+    ) -> Result<bool, ReadError> {
+        if name.starts_with(OPEN) && format == ClusterVersion::V1 {
+            let (section, settings) = format1::decode_open(&reader.rest()?)?;
+            self.settings = Arc::new(settings);
             (self.at, self.index, self.clocks) = (section.at, section.index, section.clocks);
             (self.cluster, self.secret) = (section.cluster, section.secret);
             self.sessions = section.sessions;
-            self.add_open(section.open);
+            section.open.into_iter().for_each(|(xid, open)| add_open(self, xid, open));
+            return Ok(true);
+        }
+        if name.starts_with(OPEN) {
+            (self.at, self.index, self.cluster, self.secret) = reader.value()?;
+            reader.entries(|xid, open| add_open(self, xid, open))?;
+            (self.sessions, self.clocks) = reader.value()?;
         } else if name.starts_with(OPEN_PART) {
-            self.add_open(decode_whole(body)?);
-        } else if name.starts_with(AHEAD) {
+            reader.entries(|xid, open| add_open(self, xid, open))?;
+        } else if name.starts_with(REMARKS) || name.starts_with(REMARKS_PART) {
+            reader.entries(|xid, list: Vec<Remark>| self.remarks.insert(xid, list.into()))?;
+        } else {
+            return Ok(self.read_short_section(name, format, &reader.rest()?)?);
+        }
+        reader.finish().map(|()| true)
+    }
+
+    /// The same for a section that does not grow with the open transactions.
+    fn read_short_section(
+        &mut self,
+        name: &str,
+        format: ClusterVersion,
+        body: &[u8],
+    ) -> Result<bool, codec::Malformed> {
+        let is_format1 = format == ClusterVersion::V1;
+        if name.starts_with(AHEAD) {
             self.outcomes.ahead = Arc::new(decode_whole(body)?);
         } else if name.starts_with(SETTINGS) {
             let (version, settings): (u64, Settings) = decode_whole(body)?;
             (self.settings_version, self.settings) = (version, Arc::new(settings));
         } else if name.starts_with(RESTORE) {
             self.restored = Some(Arc::new(decode_whole(body)?));
-        } else if name.starts_with(REMARKS) || name.starts_with(REMARKS_PART) {
-            let lists: Vec<(Xid, Vec<Remark>)> = decode_whole(body)?;
-            lists.into_iter().for_each(|(xid, list)| self.remarks.insert(xid, list.into()));
         } else if name.starts_with(IDENTITIES) {
             self.identities = decode_whole(body)?;
         } else if name.starts_with(SERVERS) {
@@ -381,10 +444,6 @@ impl Ledger {
     pub(crate) fn open_table(&mut self, name: &str, source: &Arc<dyn Source>) -> io::Result<()> {
         self.keys.sealed.open(name, source)?;
         self.outcomes.sealed.open(name, source)
-    }
-
-    fn add_open(&mut self, open: BTreeMap<Xid, OpenTransaction>) {
-        open.into_iter().for_each(|(xid, open)| self.open.insert(xid, Arc::new(open)));
     }
 }
 

@@ -9,11 +9,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 use super::xid_table::XidTable;
-use crate::{ClusterVersion, LogTime, SectionBody, Xid, formats::codec};
+use crate::{
+    ClusterVersion, LogTime, Xid,
+    formats::pieces::{Encoder, encode_map},
+};
 
 const HOUR_MS: u64 = 3_600_000;
 /// A smaller part is not worth a file. Nodes compare their sections, so a change needs a new cluster version.
@@ -111,18 +114,17 @@ impl<V: ?Sized + Serialize + Send + Sync + 'static> XidMap<V> {
         prefix: &str,
         at: LogTime,
         format: ClusterVersion,
-    ) -> Vec<(String, SectionBody)> {
-        let mut sections: Vec<(String, SectionBody)> = Vec::new();
+    ) -> Vec<(String, Encoder)> {
+        let mut sections = Vec::new();
         self.parts.retain(|(its_hour, part)| {
             let stays = *its_hour == hour(at) || part.entries.len() < MIN_SECTION_ENTRIES;
             if !stays {
                 let part = Arc::clone(part);
-                let mut encoded = None;
                 // Without the format's byte, because the hash outlasts a change of the version.
-                let hash = *part.hash.get_or_init(|| hash(&encoded.insert(codec::encode(format, &*part))[1..]));
+                let hash = *part.hash.get_or_init(|| hash(encode_map(&(), part.share(), &())));
                 self.len -= part.entries.len();
-                let body = move || -> Bytes { encoded.unwrap_or_else(|| codec::encode(format, &*part)) };
-                sections.push((format!("{prefix}{hash:032x}"), Box::new(body)));
+                let encoder = Encoder::in_pieces(move || encode_map(&format.byte(), part.share(), &()));
+                sections.push((format!("{prefix}{hash:032x}"), encoder));
             }
             stays
         });
@@ -130,8 +132,13 @@ impl<V: ?Sized + Serialize + Send + Sync + 'static> XidMap<V> {
     }
 }
 
-fn hash(bytes: &[u8]) -> u128 {
-    Sha256::digest(bytes).iter().take(16).fold(0, |hash, byte| hash << 8 | u128::from(*byte))
+fn hash(pieces: impl Iterator<Item = Bytes>) -> u128 {
+    pieces
+        .fold(Sha256::new(), Sha256::chain_update)
+        .finalize()
+        .iter()
+        .take(16)
+        .fold(0, |hash, byte| hash << 8 | u128::from(*byte))
 }
 
 fn change<V: ?Sized>(part: &mut Arc<Part<V>>) -> &mut XidTable<Arc<V>> {
@@ -140,9 +147,9 @@ fn change<V: ?Sized>(part: &mut Arc<Part<V>>) -> &mut XidTable<Arc<V>> {
     &mut part.entries
 }
 
-impl<V: ?Sized + Serialize> Serialize for Part<V> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.entries.iter().map(|(xid, value)| (xid, &**value)))
+impl<V: ?Sized> Part<V> {
+    fn share(&self) -> Vec<(Xid, Arc<V>)> {
+        self.entries.iter().map(|(xid, value)| (*xid, Arc::clone(value))).collect()
     }
 }
 
@@ -181,7 +188,7 @@ mod tests {
 
     fn sections(map: &XidMap<u32>) -> Vec<(String, Bytes)> {
         let sections = map.clone().take_sections("", LogTime::default(), ClusterVersion::V5);
-        sections.into_iter().map(|(name, body)| (name, body())).collect()
+        sections.into_iter().map(|(name, body)| (name, body.into_whole())).collect()
     }
 
     #[test]

@@ -16,8 +16,8 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use crate::{
-    ClusterVersion, DecodedSnapshot, Ledger, SnapshotError,
-    formats::snapshot::read_sections,
+    ClusterVersion, DecodedSnapshot, Ledger, Pieces, SnapshotError,
+    formats::pieces::Measured,
     sealed::{Source, is_table},
 };
 
@@ -38,6 +38,15 @@ pub struct Backup {
     pub nodes: BTreeMap<u64, String>,
     /// The numbers of former members.
     pub retired: BTreeSet<u64>,
+}
+
+/// What a check of a backup keeps of it.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct BackupSummary {
+    /// Its ledger lacks the tables and the open transactions, so look up nothing.
+    pub backup: Backup,
+    pub open_transactions: usize,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -85,9 +94,15 @@ impl Backup {
     }
 }
 
-/// The file, one section at a time. Use nothing after an error.
+/// The file, one piece at a time. Use nothing after an error.
 pub fn write_backup(backup: Backup) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
-    write_file(read_sections(backup.ledger.snapshot()), backup)
+    let snapshot = backup.ledger.snapshot();
+    let tables = snapshot.tables();
+    let others = snapshot.without_tables();
+    let count = others.len() + tables.len();
+    let others = others.into_iter().map(|(name, encoder)| Ok((name, encoder.measure())));
+    let tables = tables.into_iter().map(|(name, table)| Ok((name, Measured::of(table.read_whole()?))));
+    write_file(count, others.chain(tables), backup)
 }
 
 /// The tables that are not `known`, each with its name. Then, without a name, the pieces of a file whose tables are empty.
@@ -97,27 +112,42 @@ pub fn write_split_backup(
 ) -> impl Iterator<Item = io::Result<(String, Bytes)>> + Send {
     let snapshot = backup.ledger.snapshot();
     let tables = snapshot.tables();
-    let mut sections = snapshot.without_tables();
-    sections.extend(tables.iter().map(|(name, _)| (name.clone(), Box::new(Bytes::new) as _)));
-    let file = write_file(sections.into_iter().map(|(name, body)| Ok((name, body()))), backup);
+    let others = snapshot.without_tables();
+    let count = others.len() + tables.len();
+    let others = others.into_iter().map(|(name, encoder)| (name, encoder.measure()));
+    let empty: Vec<_> = tables.iter().map(|(name, _)| (name.clone(), Measured::of(Bytes::new()))).collect();
+    let file = write_file(count, others.chain(empty).map(Ok), backup);
     let tables = tables.into_iter().filter(move |(name, _)| !known.contains(name));
     let tables = tables.map(|(name, table)| Ok((name, table.read_whole()?)));
     tables.chain(file.map(|piece| Ok((String::new(), piece?.into()))))
 }
 
 fn write_file(
-    sections: impl ExactSizeIterator<Item = io::Result<(String, Bytes)>> + Send,
+    count: usize,
+    sections: impl Iterator<Item = io::Result<(String, Measured)>> + Send,
     backup: Backup,
 ) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
-    let head = Head { group: 0, nodes: backup.nodes, retired: backup.retired, sections: sections.len() };
+    let head = Head { group: 0, nodes: backup.nodes, retired: backup.retired, sections: count };
     let head = [MAGIC, &[FORMAT], &postcard::to_vec(&head).expect("it has only plain values")].concat();
-    let sections = sections.map(|section| Ok(postcard::to_vec(&section?).expect("sections are plain bytes")));
+    let sections = sections.flat_map(write_section);
     let mut pieces = iter::once(Ok(head)).chain(sections);
     let mut checksum = Some(Sha256::new());
     iter::from_fn(move || match pieces.next() {
         Some(piece) => Some(piece.inspect(|piece| checksum.iter_mut().for_each(|checksum| checksum.update(piece)))),
         None => Some(Ok(checksum.take()?.finalize().to_vec())),
     })
+}
+
+/// Its name, its length and its bytes.
+fn write_section(section: io::Result<(String, Measured)>) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>> + Send> {
+    match section {
+        Ok((name, Measured { length, pieces })) => {
+            let label = postcard::to_vec(&(name, length)).expect("it has only plain values");
+            let pieces = pieces.filter(|piece| !piece.is_empty()).map(Vec::from);
+            Box::new(iter::once(label).chain(pieces).map(Ok))
+        }
+        Err(error) => Box::new(iter::once(Err(error))),
+    }
 }
 
 /// Checks a file, and leaves its tables in it. They get no index, so looking up keys is slow.
@@ -142,14 +172,20 @@ pub fn open_split_backup(
     Ok(backup)
 }
 
-/// Opens what [`write_split_backup`] wrote. Its ledger lacks the tables, so look up nothing.
+/// Checks a file as [`open_backup`] does, in little memory: each open transaction is decoded, counted and dropped. Empty
+/// tables, as [`write_split_backup`] writes them, are skipped.
 ///
 /// # Errors
 /// Those of [`open_backup`].
-pub fn open_without_tables(file: &Arc<dyn Source>) -> io::Result<Backup> {
-    let (head, mut sections) = read_labels(file)?;
-    sections.retain(|(name, _)| !is_table(name));
-    read_with((head, sections), is_table, |_, body| Ok(Arc::new(body)))
+pub fn check_backup(file: &Arc<dyn Source>) -> io::Result<BackupSummary> {
+    let (head, all) = read_labels(file)?;
+    let (tables, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_table(name));
+    for (name, body) in tables.into_iter().filter(|(_, body)| body.length > 0) {
+        Ledger::new().open_table(&name, &(Arc::new(body) as _))?;
+    }
+    let mut open_transactions = 0;
+    let decoded = DecodedSnapshot::decode_with(in_pieces(others), &mut |_, _, _| open_transactions += 1);
+    Ok(BackupSummary { backup: head.into_backup(into_ledger(decoded)?)?, open_transactions })
 }
 
 /// Whether these bytes are the whole table of that name.
@@ -191,16 +227,33 @@ fn read_with(
     open_table: impl Fn(&str, Range) -> io::Result<Arc<dyn Source>>,
 ) -> io::Result<Backup> {
     let (tables, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| stays_in_file(name));
-    let sections = others.into_iter().map(|(name, body)| Ok((name, body.peek(usize::MAX)?)));
-    let sections = sections.collect::<io::Result<_>>()?;
-    let mut ledger = Ledger::new();
-    ledger.restore(DecodedSnapshot::decode(sections).map_err(|error| io::Error::other(BackupError::from(error)))?);
+    let mut ledger = into_ledger(DecodedSnapshot::decode_pieces(in_pieces(others)))?;
     tables.into_iter().try_for_each(|(name, body)| ledger.open_table(&name, &open_table(&name, body)?))?;
     ledger.keys.count_tenants();
-    if ledger.cluster().is_none() || ledger.version() < ClusterVersion::V4 {
-        return Err(io::Error::other(BackupError::NoCluster));
+    head.into_backup(ledger)
+}
+
+fn in_pieces(sections: Vec<(String, Range)>) -> Vec<(String, Pieces)> {
+    sections.into_iter().map(|(name, body)| (name, body.into_pieces())).collect()
+}
+
+fn into_ledger(decoded: Result<DecodedSnapshot, SnapshotError>) -> io::Result<Ledger> {
+    let mut ledger = Ledger::new();
+    match decoded {
+        Ok(snapshot) => ledger.restore(snapshot),
+        Err(SnapshotError::Unreadable { source, .. }) => return Err(source),
+        Err(error) => return Err(io::Error::other(BackupError::from(error))),
     }
-    Ok(Backup::new(ledger, head.nodes, head.retired))
+    Ok(ledger)
+}
+
+impl Head {
+    fn into_backup(self, ledger: Ledger) -> io::Result<Backup> {
+        if ledger.cluster().is_none() || ledger.version() < ClusterVersion::V4 {
+            return Err(io::Error::other(BackupError::NoCluster));
+        }
+        Ok(Backup::new(ledger, self.nodes, self.retired))
+    }
 }
 
 /// All but the checksum.
@@ -210,12 +263,9 @@ fn checked_contents(file: &Arc<dyn Source>) -> io::Result<Range> {
         return Err(io::Error::other(BackupError::NoBackup));
     }
     let contents = rest.split(rest.length.saturating_sub(CHECKSUM_BYTES as u64))?;
-    let mut unread = contents.clone();
     let mut checksum = Sha256::new();
-    while unread.length > 0 {
-        let piece = unread.peek(PIECE_BYTES)?;
-        unread.split(piece.len() as u64)?;
-        checksum.update(piece);
+    for piece in contents.clone().into_pieces() {
+        checksum.update(piece?);
     }
     if rest.peek(CHECKSUM_BYTES)? == checksum.finalize()[..] { Ok(contents) } else { Err(damaged()) }
 }
@@ -235,6 +285,12 @@ struct Range {
 impl Range {
     fn peek(&self, at_most: usize) -> io::Result<Bytes> {
         self.read(0, usize::try_from(self.length).unwrap_or(at_most).min(at_most))
+    }
+
+    fn into_pieces(mut self) -> Pieces {
+        Box::new(iter::from_fn(move || {
+            (self.length > 0).then(|| self.split(self.length.min(PIECE_BYTES as u64))?.peek(PIECE_BYTES))
+        }))
     }
 
     /// Takes the first bytes away.
