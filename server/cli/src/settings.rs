@@ -144,6 +144,7 @@ impl Apply {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let invalid = |error: &dyn fmt::Display| ClientError::Settings(format!("{}: {error}", self.file.display()));
         let text = std::fs::read_to_string(&self.file).map_err(|error| invalid(&error))?;
+        verdict_engine::internal::check_toml_depth(&text).map_err(|problem| invalid(&problem))?;
         let mut settings: Table = text.parse().map_err(|error: toml::de::Error| invalid(&error))?;
         let read = settings.remove(VERSION).and_then(|version| version.as_integer()).map(i64::cast_unsigned);
         let toml = settings.to_string();

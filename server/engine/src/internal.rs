@@ -33,6 +33,7 @@ pub use crate::{
         xid_clock::xid_clock,
     },
     environment::DetailedPage,
+    toml_depth::check_depth as check_toml_depth,
     web_steps::{
         Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, ReplyRule, Shape,
         Target, Template, WebClient, WebRequest, WebResponse, WebRules, check_references, digest, idempotency_key,

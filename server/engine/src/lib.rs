@@ -41,6 +41,7 @@ mod saga_details;
 pub mod settings;
 mod survivor;
 mod tasks;
+mod toml_depth;
 mod web_steps;
 
 use verdict_client::wire::millis;

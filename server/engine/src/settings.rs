@@ -29,10 +29,15 @@ use verdict_protocol::{
     format_duration,
 };
 
-use crate::address::{is_loopback, parse_endpoint};
+use crate::{
+    address::{is_loopback, parse_endpoint},
+    toml_depth::check_depth,
+};
 
 /// The longest document, in bytes.
-const MAX_DOCUMENT: usize = 256 << 10;
+const MAX_DOCUMENT: usize = 512 << 10;
+const MAX_TOKEN_NAME: usize = 128;
+const MAX_ADDRESS: usize = 4 << 10;
 
 /// The address of a database whose identity an operator has confirmed.
 #[must_use]
@@ -168,13 +173,13 @@ pub fn to_toml(settings: &Settings) -> String {
 /// # Errors
 /// A sentence that names the key and what is wrong with it.
 pub fn from_toml(text: &str, base: &Settings) -> Result<Settings, String> {
-    if text.len() > MAX_DOCUMENT {
+    // Settings that an earlier release let grow beyond the limit can still be applied, and reduced.
+    let allowed = MAX_DOCUMENT.max(to_toml(base).len());
+    if text.len() > allowed {
         return Err(format!("the settings have {} bytes, and can have {MAX_DOCUMENT}", text.len()));
     }
-    let document: Document = toml::from_str(text).map_err(|error| match error.message().contains("recursion") {
-        true => "the settings nest deeper than 80 levels".to_owned(),
-        false => error.to_string(),
-    })?;
+    check_depth(text).map_err(|problem| format!("the file of settings is refused: {problem}"))?;
+    let document: Document = toml::from_str(text).map_err(|error| error.to_string())?;
     let mut settings = base.clone();
     for (name, value) in document.limits {
         let limit = Limit::from_name(&name).ok_or_else(|| {
@@ -208,7 +213,26 @@ pub fn from_toml(text: &str, base: &Settings) -> Result<Settings, String> {
         settings.tokens = tokens.into_iter().map(token).collect::<Result<_, _>>()?;
     }
     check_tenants(&settings)?;
+    check_new_lengths(&settings, base)?;
+    // A document may hold only some tables. All of them together must fit into one too, or they could not be applied again.
+    let whole = to_toml(&settings).len();
+    if whole > allowed {
+        return Err(format!("all settings together would have {whole} bytes, and can have {MAX_DOCUMENT}"));
+    }
     Ok(settings)
+}
+
+/// What `base` has already stays valid.
+fn check_new_lengths(settings: &Settings, base: &Settings) -> Result<(), String> {
+    let mut new_tokens = settings.tokens.keys().filter(|name| !base.tokens.contains_key(*name));
+    if let Some(name) = new_tokens.find(|name| name.len() > MAX_TOKEN_NAME) {
+        return Err(format!("tokens: a name has {} bytes, and can have {MAX_TOKEN_NAME}", name.len()));
+    }
+    let mut new_addresses = settings.resources.iter().filter(|(name, it)| base.resources.get(*name) != Some(*it));
+    if let Some((name, address)) = new_addresses.find(|(_, address)| address.len() > MAX_ADDRESS) {
+        return Err(format!("resources.{name}: the address has {} bytes, and can have {MAX_ADDRESS}", address.len()));
+    }
+    Ok(())
 }
 
 fn check_tenants(settings: &Settings) -> Result<(), String> {

@@ -116,5 +116,5 @@ fn log_changes(config: &Path, first: &Table) {
 
 fn read(config: &Path) -> Result<Table, String> {
     let text = fs::read_to_string(config).map_err(|error| error.to_string())?;
-    text.parse().map_err(|error: toml::de::Error| error.to_string())
+    verdict_support::toml_file::parse(&text)
 }

@@ -6,6 +6,8 @@ use verdict_types::decode_text;
 
 /// Enough for 4,096 branches. A value can take a hundred times as much memory as text.
 const MAX_VALUES: usize = 20_000;
+/// The limit of the parser.
+const MAX_DEPTH: usize = 127;
 
 /// Parses an object, which may follow a byte-order mark. An empty text is an empty object, and null means absent. An error
 /// names the field.
@@ -18,7 +20,7 @@ pub fn parse_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     }
     // A list would be taken for the values of the keys in their order.
     let object: Map<String, Value> =
-        if bytes.is_empty() { Map::new() } else { serde_json::from_slice(bytes).map_err(|error| error.to_string())? };
+        if bytes.is_empty() { Map::new() } else { serde_json::from_slice(bytes).map_err(|error| explain(&error))? };
     let mut object = Value::Object(object);
     remove_nulls(&mut object);
     serde_path_to_error::deserialize(&object).map_err(|error| {
@@ -34,6 +36,11 @@ pub fn parse_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     parse_object::<T>(bytes)?;
     let text = decode_text(bytes).map_err(|error| error.to_string())?;
     serde_json::from_str(&text).map_err(|error| error.to_string())
+}
+
+fn explain(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    text.replace("recursion limit exceeded", &format!("the JSON nests deeper than {MAX_DEPTH} levels"))
 }
 
 fn remove_nulls(value: &mut Value) {

@@ -9,6 +9,7 @@ mod invalid_requests;
 mod large_backlog;
 mod multiplexer;
 mod oversized;
+mod oversized_settings;
 #[cfg(feature = "traces")]
 mod traces;
 mod watch;
