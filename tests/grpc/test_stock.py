@@ -178,7 +178,7 @@ class Grpcio(unittest.TestCase):
         method = channel.stream_unary("/verdict.v1.Transactions/Commit", pb.CommitRequest.SerializeToString)
         calls = [method.future(unfinished()) for _ in range(68)]
         refused, *_ = wait_for("one is refused", lambda: [call for call in calls if call.done()], PATIENCE)
-        self.assertIn("too many large compressed requests", refused.details())
+        self.assertIn("no room for more large requests", refused.details())
         self.assertEqual(self.stub.Commit(commit(bytes(200), "own"), **gzip).outcome, pb.COMMITTED)
         self.participant.released.set()
         wait_for("all end", lambda: all(call.done() for call in calls), PATIENCE)

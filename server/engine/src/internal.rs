@@ -24,6 +24,13 @@ pub mod panics {
     pub use crate::panics::{count, keep_running, not_ready, start_counting};
 }
 
+pub mod request_budget {
+    pub use crate::{
+        api::rooms::{Sender, grpc_room, http_room},
+        request_budget::{NoRoom, Room, SMALL_BYTES},
+    };
+}
+
 use bytes::Bytes;
 use verdict_protocol::{BranchId, StepResult};
 

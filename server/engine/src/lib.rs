@@ -36,6 +36,7 @@ mod node;
 mod options;
 mod panics;
 mod participants;
+mod request_budget;
 mod restore;
 mod saga_details;
 pub mod settings;

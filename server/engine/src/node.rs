@@ -195,6 +195,7 @@ impl Node {
         let services = Services::new(ApiContext {
             calls: Semaphore::new(options.max_calls),
             forwarded_holds: Semaphore::new(options.max_calls),
+            request_budget: crate::request_budget::RequestBudget::default(),
             tenant_calls: TenantCalls::default(),
             watchers: Arc::new(Semaphore::new(options.watch.watchers)),
             options,

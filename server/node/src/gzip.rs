@@ -1,53 +1,57 @@
 //! Expands requests that arrive with gzip, in front of all services. So every limit counts the expanded bytes.
 
+use std::sync::Arc;
+
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::{FutureExt as _, stream};
 use http::Request;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{
     Code, Status, Streaming,
     body::Body,
     codec::{CompressionEncoding, DecodeBuf, Decoder},
 };
-use verdict_engine::internal::heavy_work;
+use verdict_engine::internal::{heavy_work, request_budget::SMALL_BYTES};
+
+use super::in_flight::Account;
 
 const ENCODING: &str = "grpc-encoding";
-/// Smaller messages need no room.
-const UNIT_BYTES: usize = 64 << 10;
-/// For unfinished requests. Without this bound, each could hold a thousand times the bytes that its caller has sent.
-static ROOM: Semaphore = Semaphore::const_new((256 << 20) / UNIT_BYTES);
+/// An expanded message is in a buffer here, and in one of the service.
+const COPIES: usize = 2;
 
-pub(crate) fn expand(mut request: Request<Body>) -> Request<Body> {
-    if request.headers().get(ENCODING).is_none_or(|encoding| encoding != "gzip") {
+pub(crate) fn is_compressed(request: &Request<Body>) -> bool {
+    request.headers().get(ENCODING).is_some_and(|encoding| encoding == "gzip")
+}
+
+pub(crate) fn expand(mut request: Request<Body>, account: &Arc<Account>) -> Request<Body> {
+    if !is_compressed(&request) {
         return request;
     }
     request.headers_mut().remove(ENCODING);
     request.map(|body| {
         let messages = Streaming::new_request(PlainFrames, body, Some(CompressionEncoding::Gzip), None);
-        let request = Expanding { messages, room: Vec::new() };
+        let request = Expanding { messages, account: Arc::clone(account) };
         Body::new(StreamBody::new(stream::try_unfold(request, |request| heavy_work::run(request.read().boxed()))))
     })
 }
 
 struct Expanding {
     messages: Streaming<Bytes>,
-    /// For the largest message so far, because buffers do not shrink.
-    room: Vec<SemaphorePermit<'static>>,
+    account: Arc<Account>,
 }
 
 impl Expanding {
     async fn read(mut self) -> Result<Option<(Frame<Bytes>, Self)>, Status> {
         let message = self.messages.message().await.map_err(|status| match status.code() {
             // The code for a plain message that is too large. Clients would repeat the call after the other one.
-            Code::ResourceExhausted => Status::out_of_range(status.message()),
+            Code::ResourceExhausted if status.details().is_empty() => Status::out_of_range(status.message()),
             _ => status,
         });
         let Some(message) = message? else { return Ok(None) };
-        while self.room.len() < message.len() / UNIT_BYTES {
-            let full = |_| Status::resource_exhausted("this node reads too many large compressed requests: call again");
-            self.room.push(ROOM.try_acquire().map_err(full)?);
+        // Only expanding shows the length. Few threads do that, so few messages are in memory without room.
+        if message.len() > SMALL_BYTES {
+            self.account.reserve(COPIES * message.len())?;
         }
         Ok(Some((Frame::data(message), self)))
     }

@@ -9,6 +9,7 @@ pub mod disk_space;
 pub mod former_nodes;
 mod gzip;
 mod history;
+mod in_flight;
 mod reload;
 pub mod serve;
 mod superseded;

@@ -51,8 +51,9 @@ use super::{
     calls::Calls,
     config::{Config, ConfigError, HttpPort},
     data_version::DataVersion,
-    disk_space, former_nodes, gzip,
+    disk_space, former_nodes,
     history::SledHistory,
+    in_flight::InBudget,
     reload::follow_files,
     superseded,
     web_services::{WebServices, WebTransport},
@@ -222,9 +223,10 @@ impl Serve {
         }
         let turns = Turns::start(verdict_engine::internal::read_delay_recorder(services));
         let incoming = incoming.map_ok(move |connection| turns.wrap(connection));
+        let budgeted = services.clone();
         let mut builder = listener::server()
             .layer(MapRequestLayer::new(recognize))
-            .layer(MapRequestLayer::new(gzip::expand))
+            .layer(layer_fn(move |service| InBudget { service, node: budgeted.clone() }))
             .layer(layer_fn(InCallerTrace));
         if let Some(age) = max_connection_age {
             // Without a grace period, a connection would last as long as its streams.

@@ -35,6 +35,9 @@ const TURNS: usize = 8;
 const TURN_BYTES: usize = 512;
 const TURN_TIME: Duration = Duration::from_micros(50);
 
+/// The HTTP library grows the buffer of a connection while reads fill it, up to 400 KiB, and no budget counts that buffer.
+const MAX_READ_BYTES: usize = 16 << 10;
+
 pub struct Turns {
     /// It advances only when a connection finds no turn left.
     round: AtomicU64,
@@ -136,11 +139,18 @@ pub fn recognize<B>(mut request: Request<B>) -> Request<B> {
     // A request without an owner would have all rights.
     let unknown = || Origin { owner: ConnectionOwner::Anonymous, is_peer: Arc::default() };
     let Origin { owner, is_peer } = request.extensions_mut().remove().unwrap_or_else(unknown);
-    let may_be_node =
-        matches!(owner, ConnectionOwner::Unchecked | ConnectionOwner::Certified(Caller { role: Role::Node, .. }));
-    is_peer.fetch_or(may_be_node && request.uri().path().starts_with("/verdict.peer."), Relaxed);
     request.extensions_mut().insert(owner);
+    is_peer.fetch_or(is_from_node(&request), Relaxed);
     request
+}
+
+/// Whether a request that has passed [`recognize`] is a message between nodes.
+pub fn is_from_node<B>(request: &Request<B>) -> bool {
+    let may_be_node = matches!(
+        request.extensions().get::<ConnectionOwner>(),
+        Some(ConnectionOwner::Unchecked | ConnectionOwner::Certified(Caller { role: Role::Node, .. }))
+    );
+    may_be_node && request.uri().path().starts_with("/verdict.peer.")
 }
 
 impl<C: Connected<ConnectInfo = ConnectionOwner>> Connected for TakingTurns<C> {
@@ -163,7 +173,7 @@ impl<C: AsyncRead + Unpin> AsyncRead for TakingTurns<C> {
             (*turn, *waiting) = (Turn::begin(turns.round.load(Relaxed)), None);
         }
         let before = buffer.filled().len();
-        let limit = turn.bytes.max(TURN_BYTES);
+        let limit = turn.bytes.clamp(TURN_BYTES, MAX_READ_BYTES);
         let read = pin!(connection.take(limit as u64)).poll_read(cx, buffer);
         turn.bytes += buffer.filled().len() - before;
         read

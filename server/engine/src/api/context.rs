@@ -37,6 +37,7 @@ pub(crate) struct ApiContext {
     /// One permit for each call that waits for another node, for a read barrier or for the history.
     pub(crate) calls: Semaphore,
     pub(crate) forwarded_holds: Semaphore,
+    pub(crate) request_budget: crate::request_budget::RequestBudget,
     pub(crate) tenant_calls: TenantCalls,
     pub(crate) events: Arc<EventBuffer>,
     /// One permit for each watcher.

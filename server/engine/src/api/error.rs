@@ -7,6 +7,8 @@ use verdict_proto::v1::{ErrorDetail, error_detail::Code as Detail};
 use verdict_protocol::{MAX_RETRY_MS, Refusal, SessionName, TenantName, Xid};
 use verdict_raft_log::{NodeId, ReadError, TransferError};
 
+use crate::request_budget::NoRoom;
+
 /// When a client should call again during an election, in milliseconds.
 const ELECTION_MS: u64 = 100;
 /// When a client should call again after a limit was reached, in milliseconds.
@@ -39,6 +41,8 @@ pub(crate) enum ApiError {
     TooManyCalls { limit: usize },
     #[error("the payloads and results of open work would exceed {limit} bytes: call again, or raise limits.open_bytes")]
     TooManyBytes { limit: usize },
+    #[error(transparent)]
+    NoRoom(#[from] NoRoom),
     #[error("no new work is taken while the disk is full at {nodes}: make room there, then call again")]
     DisksFull { nodes: String },
     #[error("{0} receives more work than it can do: call again later")]
@@ -112,6 +116,7 @@ impl ApiError {
             | Self::Refused(_)
             | Self::TooManyCalls { .. }
             | Self::TooManyBytes { .. }
+            | Self::NoRoom(_)
             | Self::DisksFull { .. }
             | Self::Congested(_)
             | Self::TooManyWatchers { .. }
@@ -151,6 +156,7 @@ impl ApiError {
             Self::Congested(_)
             | Self::TooManyCalls { .. }
             | Self::TooManyBytes { .. }
+            | Self::NoRoom(_)
             | Self::DisksFull { .. }
             | Self::TooManyWatchers { .. }
             | Self::TooManyTenantCalls { .. } => (Code::ResourceExhausted, Detail::Overloaded, OVERLOAD_MS),

@@ -31,6 +31,7 @@ mod points;
 mod readiness;
 mod redaction;
 mod restores;
+pub(crate) mod rooms;
 mod routing;
 mod saga_history;
 mod saga_lists;

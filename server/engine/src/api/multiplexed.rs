@@ -15,6 +15,7 @@ use verdict_proto::{
 };
 
 use super::{Services, access::Credentials, context::ApiContext, routing::LeaderCall};
+use crate::request_budget::SMALL_BYTES;
 
 /// The caller of a stream of calls. Its rights are checked again for each call.
 #[derive(Clone, Debug)]
@@ -58,6 +59,9 @@ impl MultiplexedCaller {
     fn answer<C: LeaderCall>(&self, request: Bytes) -> (&'static str, BoxFuture<'static, Result<Bytes, Status>>) {
         let Self { api, credentials } = self.clone();
         let reply = async move {
+            // A caller that is refused here is refused again below.
+            let caller = (request.len() > SMALL_BYTES).then(|| api.authorize(&credentials, C::METHOD).ok()).flatten();
+            let _room = api.room_for_call(caller.flatten().as_ref(), request.len())?;
             match api.admit_and_answer(bounded::decode::<C>(request)?, &credentials).await {
                 Ok(reply) => Ok(reply.encode_to_vec().into()),
                 Err(error) => Err(error.into_status(api.leader())),

@@ -24,6 +24,7 @@ use verdict_proto::v1::{
 };
 
 use super::{MultiplexedCaller, Services, routing::LeaderCall as _};
+use crate::request_budget::SMALL_BYTES;
 
 /// Open calls of one stream, as many as of one connection.
 const MAX_CALLS: usize = 4_096;
@@ -143,10 +144,14 @@ impl Exchange {
             && let Some(frames) = &mut self.frames
             && let Poll::Ready(frame) = frames.poll_next_unpin(context)
         {
-            let Some(CallFrame { calls, cancelled }) = frame.transpose()? else {
+            let Some(CallFrame { mut calls, cancelled }) = frame.transpose()? else {
                 self.frames = None;
                 break;
             };
+            // The calls share the buffer of their frame. One that waits would keep all of it, and be counted for its part.
+            if calls.len() > 1 && calls.iter().map(|call| call.request.len()).sum::<usize>() > SMALL_BYTES {
+                calls.iter_mut().for_each(|call| call.request = Bytes::copy_from_slice(&call.request));
+            }
             calls.into_iter().try_for_each(|call| self.start(call))?;
             cancelled.iter().filter_map(|id| self.open.remove(id)).for_each(|call| call.abort());
         }

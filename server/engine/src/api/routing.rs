@@ -227,6 +227,10 @@ impl ApiContext {
         body: Bytes,
         caller: Option<&Caller>,
     ) -> ForwardReply {
+        let _room = match self.room_for_call(caller, body.len()) {
+            Ok(room) => room,
+            Err(full) => return self.reply_to_forwarded(Err(full.into())),
+        };
         let result = match (C::decode(body), self.check_caller(caller, C::METHOD)) {
             (_, Err(error)) => Err(error),
             (Ok(call), Ok(())) if self.wait_until_leading().await => self.serve(call, caller).await,

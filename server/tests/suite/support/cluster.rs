@@ -227,11 +227,7 @@ impl Cluster {
 
     /// The most memory that any node has had, in MiB.
     pub(crate) fn peak_memory(&self) -> u64 {
-        let peak = |child: &NodeProcess| {
-            let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
-            status.split("VmHWM:").nth(1).unwrap().split_whitespace().next().unwrap().parse::<u64>().unwrap() >> 10
-        };
-        self.processes.values().map(peak).max().unwrap()
+        self.processes.values().map(NodeProcess::peak_memory).max().unwrap()
     }
 
     pub(crate) fn pid(&self, node: u64) -> Pid {

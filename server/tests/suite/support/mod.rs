@@ -59,6 +59,14 @@ pub(crate) fn verdict<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -
     command
 }
 
+/// Like [`verdict`], under a limit that `ulimit` sets with these arguments.
+pub(crate) fn limited_verdict(limit: &str) -> Command {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("ulimit {limit} && exec \"$@\""), "sh", env!("CARGO_BIN_EXE_verdict")]);
+    shell.env_clear().stdin(Stdio::null());
+    shell
+}
+
 pub(crate) fn stdout(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }

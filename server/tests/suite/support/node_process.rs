@@ -1,11 +1,13 @@
 //! The one way in which tests start `verdict serve`.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     ops::{Deref, DerefMut},
     path::Path,
     process::{Child, Command, Stdio},
 };
+
+use super::limited_verdict;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_verdict");
 
@@ -24,9 +26,19 @@ impl NodeProcess {
     }
 
     pub(crate) fn start_with_open_files(config: &Path, limit: u64) -> Self {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh", PROGRAM]);
-        Self::spawn(shell, config, |command| command)
+        Self::spawn(limited_verdict(&format!("-n {limit}")), config, |command| command)
+    }
+
+    /// An allocation beyond the limit aborts the node.
+    pub(crate) fn start_with_memory(config: &Path, limit_mib: u64) -> Self {
+        Self::spawn(limited_verdict(&format!("-d {}", limit_mib << 10)), config, |command| command)
+    }
+
+    /// The most memory that it has had, in MiB.
+    pub(crate) fn peak_memory(&self) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap();
+        let (_, peak) = status.split_once("VmHWM:").expect("the node has ended");
+        peak.split_whitespace().next().unwrap().parse::<u64>().unwrap() >> 10
     }
 
     fn spawn(mut program: Command, config: &Path, adjust: impl FnOnce(&mut Command) -> &mut Command) -> Self {

@@ -1,26 +1,24 @@
 //! Protects visitors against pages of others that call this port from their browser.
 
-use std::{net::IpAddr, time::Duration};
+use std::net::IpAddr;
 
 use axum::{
-    body::to_bytes,
     extract::{Request, State},
     http::{HeaderValue, Method, StatusCode, header},
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
-use tokio::time::timeout;
 use verdict_engine::internal::heavy_work;
 
-use super::{problem::Problem, visitor::Site};
+use super::{
+    body::{self, ReadBody},
+    problem::Problem,
+    visitor::Site,
+};
 
 /// Only files of this port are loaded, and no other page can show this one in a frame.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                               connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
-
-/// How long the body of a request may take to arrive, and its length. A caller that sends nothing must not keep a connection.
-const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_BODY: usize = 2 << 20;
 
 pub(crate) async fn check(State(site): State<Site>, request: Request, next: Next) -> Response {
     if let Some(problem) = find_problem(&site, &request) {
@@ -30,22 +28,14 @@ pub(crate) async fn check(State(site): State<Site>, request: Request, next: Next
         return response;
     }
     let (parts, body) = request.into_parts();
-    let problem = match timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY)).await {
-        Ok(Ok(body)) => {
-            let is_light = parts.method == Method::POST && body.len() <= heavy_work::LIGHT_BYTES;
-            let response = next.run(Request::from_parts(parts, body.into()));
-            return if is_light { response.await } else { heavy_work::run(Box::pin(response)).await };
-        }
-        Ok(Err(error)) => {
-            let text = format!("the request cannot be read, it may have more than {MAX_BODY} bytes: {error}");
-            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "TOO_LARGE", text)
-        }
-        Err(_) => {
-            Problem::new(StatusCode::REQUEST_TIMEOUT, "TOO_SLOW", "the body of the request did not arrive in time")
-        }
+    let ReadBody { bytes, room: _room } = match body::read(&site, &parts.headers, body).await {
+        Ok(read) => read,
+        // What is left of the body would be taken for the next request.
+        Err(problem) => return ([(header::CONNECTION, "close")], problem).into_response(),
     };
-    // What is left of the body would be taken for the next request.
-    ([(header::CONNECTION, "close")], problem).into_response()
+    let is_light = parts.method == Method::POST && bytes.len() <= heavy_work::LIGHT_BYTES;
+    let response = next.run(Request::from_parts(parts, bytes.into()));
+    if is_light { response.await } else { heavy_work::run(Box::pin(response)).await }
 }
 
 /// Why a request may have been made by a page of another site.

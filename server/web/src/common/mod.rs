@@ -1,5 +1,6 @@
 //! What the JSON API and the console share.
 
+mod body;
 pub(crate) mod console_secret;
 pub(crate) mod guard;
 pub(crate) mod operations;
