@@ -74,7 +74,7 @@ fn prefix(flag: u8, length: u32) -> Vec<u8> {
 async fn submit_large(client: &Verdict) -> Result<(), String> {
     let mut saga = client.saga("");
     saga.step(SagaStep::raw("approval", vec![b'x'; 60_000].into())).unwrap();
-    saga.submit().await.map(drop).map_err(|error| error.to_string())
+    saga.start().await.map(drop).map_err(|error| error.to_string())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,10 +130,14 @@ async fn compressed_requests_and_http_bodies_use_the_same_budget() {
         write!(socket, "POST /v1/sagas HTTP/1.1\r\nHost: {port}\r\nContent-Length: 2000000\r\n\r\n{{").unwrap();
         socket
     };
-    let unfinished: Vec<_> = (0..12).map(begin_body).collect();
+    let mut unfinished: Vec<_> = (0..8).map(begin_body).collect();
     let post = || http(port, "POST /v1/sagas", &[], &format!("[{}", " ".repeat(1_999_999)));
-    cluster.wait_for("a body is refused", |_| post().body.contains(NO_ROOM)).await;
-    let refused = post();
+    let mut refused = post();
+    // The whole body may overtake an unfinished one, and take its room for a moment.
+    while refused.status != 429 && unfinished.len() < 15 {
+        unfinished.push(begin_body(0));
+        refused = post();
+    }
     assert!(refused.status == 429 && refused.json()["code"] == "OVERLOADED", "{refused:?}");
     http(port, "POST /v1/transactions", &[], "{}").ok();
     drop(unfinished);
