@@ -24,6 +24,13 @@ pub mod panics {
     pub use crate::panics::{count, keep_running, not_ready, start_counting};
 }
 
+pub mod request_budget {
+    pub use crate::{
+        api::rooms::{Sender, grpc_room, http_room},
+        request_budget::{NoRoom, Room, SMALL_BYTES},
+    };
+}
+
 use bytes::Bytes;
 use verdict_protocol::{BranchId, StepResult};
 
@@ -33,6 +40,7 @@ pub use crate::{
         xid_clock::xid_clock,
     },
     environment::DetailedPage,
+    toml_depth::check_depth as check_toml_depth,
     web_steps::{
         Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, ReplyRule, Shape,
         Target, Template, WebClient, WebRequest, WebResponse, WebRules, check_references, digest, idempotency_key,

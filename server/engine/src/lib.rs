@@ -36,11 +36,13 @@ mod node;
 mod options;
 mod panics;
 mod participants;
+mod request_budget;
 mod restore;
 mod saga_details;
 pub mod settings;
 mod survivor;
 mod tasks;
+mod toml_depth;
 mod web_steps;
 
 use verdict_client::wire::millis;
