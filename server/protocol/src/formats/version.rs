@@ -27,7 +27,7 @@ impl ClusterVersion {
     pub const V8: Self = Self(8);
     /// A key is kept with a digest of its work, and stays taken after an abort that has left an effect. The ledger keeps
     /// [facts](crate::Facts), and checks the [origins](crate::Origin) of votes. It records repairs and what services have lost,
-    /// and a saga with a lost step waits.
+    /// and a saga with a lost step waits. The history names the branch that refused a two-phase commit.
     pub const V9: Self = Self(9);
     /// The logs and snapshots of lower versions are only read. Their leader raises the version to this one before it serves.
     pub const LOWEST_SERVED: Self = Self::V8;

@@ -23,6 +23,17 @@ fn author<'a>(open: &'a OpenTransaction, reason: &Reason) -> Option<(BranchNumbe
     (step.reason.as_ref() == Some(reason)).then_some((number, &step.resource))
 }
 
+/// The votes of a two-phase commit are gone once it has ended. So its reason in the history names the branch that refused.
+fn name_refusing_branch(open: &OpenTransaction, reason: Reason) -> Reason {
+    let author = open.first_refused().filter(|(_, branch)| branch.reason.as_ref() == Some(&reason));
+    let Some((number, branch)) = author else { return reason };
+    let name = format!("branch {number} ({})", branch.resource);
+    if reason.code != ReasonCode::Refused || reason.text.starts_with(&name) {
+        return reason;
+    }
+    Reason::refused(format!("{name} refused: {}", reason.text), reason.source_code, reason.retryable)
+}
+
 impl Ledger {
     /// A participant writes its text for its clients, which may compare it. So only that of a web service is changed.
     pub(crate) fn reason_for_clients(&self, xid: Xid, reason: Reason) -> Reason {
@@ -35,6 +46,9 @@ impl Ledger {
     }
 
     pub(super) fn reason_for_history(&self, open: &OpenTransaction, reason: Reason) -> Reason {
+        if open.saga.is_none() && self.version >= ClusterVersion::V9 {
+            return name_refusing_branch(open, reason);
+        }
         let Some((number, resource)) = author(open, &reason) else { return reason };
         name_refusal(number, resource, reason, self.version)
     }
