@@ -301,7 +301,25 @@ impl Verdict {
     }
 
     pub(super) async fn rollback(&self, xid: Xid, is_sent: bool, reason: String) -> Result<Decision, CallError> {
-        let request = v1::RollbackRequest { xid: xid.to_wire(), reason };
+        self.send_rollback(xid, is_sent, v1::RollbackRequest { xid: xid.to_wire(), reason, audit_reason: None }).await
+    }
+
+    /// For the console and the command line: a rollback that the audit records.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn cancel_by_hand(&self, xid: Xid, reason: String) -> Result<Decision, CallError> {
+        let request = v1::RollbackRequest { xid: xid.to_wire(), audit_reason: Some(reason.clone()), reason };
+        self.send_rollback(xid, true, request).await
+    }
+
+    async fn send_rollback(
+        &self,
+        xid: Xid,
+        is_sent: bool,
+        request: v1::RollbackRequest,
+    ) -> Result<Decision, CallError> {
         self.caller
             .call_about(
                 (!is_sent).then_some(xid),

@@ -88,10 +88,19 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed.
     pub async fn retry(&self, xid: Xid) -> Result<TransactionStatus, CallError> {
+        self.retry_with_reason(xid, String::new()).await
+    }
+
+    /// For the console: as [`Self::retry`], with a reason for the audit.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn retry_with_reason(&self, xid: Xid, reason: String) -> Result<TransactionStatus, CallError> {
         self.caller
             .call(
                 self.deadline,
-                v1::RetryRequest { xid: xid.to_wire() },
+                v1::RetryRequest { xid: xid.to_wire(), reason },
                 |channel, request| async move { OperatorClient::new(channel).retry(request).await },
                 |reply| Ok(TransactionStatus::from_wire(reply)?),
             )

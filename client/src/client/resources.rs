@@ -27,7 +27,7 @@ pub struct ResourceStatus {
     pub prepared: Vec<PreparedBranch>,
     /// How many of its branches have not voted, or not acknowledged the outcome.
     pub unsettled: u64,
-    /// How long ago the oldest transaction with such a branch began.
+    /// The longest wait of such a branch: since its transaction began, or since the turn of a step came.
     pub oldest: Duration,
     /// After an error: the time until that branch is called again. Zero if a call is in progress.
     pub next_attempt: Duration,

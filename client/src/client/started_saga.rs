@@ -163,11 +163,36 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed, the saga is unknown, or the step is not a signal.
     pub async fn signal(&self, xid: Xid, step: Option<BranchNumber>, signal: Signal) -> Result<SagaStatus, CallError> {
+        self.send_signal(xid, step, signal, None).await
+    }
+
+    /// For the console and the command line: a signal that the audit records with this reason.
+    ///
+    /// # Errors
+    /// Those of [`Verdict::signal`].
+    #[doc(hidden)]
+    pub async fn signal_by_hand(
+        &self,
+        xid: Xid,
+        step: Option<BranchNumber>,
+        signal: Signal,
+        reason: String,
+    ) -> Result<SagaStatus, CallError> {
+        self.send_signal(xid, step, signal, Some(reason)).await
+    }
+
+    async fn send_signal(
+        &self,
+        xid: Xid,
+        step: Option<BranchNumber>,
+        signal: Signal,
+        audit_reason: Option<String>,
+    ) -> Result<SagaStatus, CallError> {
         let (vote, result, reason) = match signal {
             Signal::Approve(result) => (v1::Vote::Prepared, result.into(), String::new()),
             Signal::Reject(reason) => (v1::Vote::Refused, Bytes::new(), reason),
         };
-        let request = v1::SignalRequest { xid: xid.to_wire(), step, vote: vote.into(), reason, result };
+        let request = v1::SignalRequest { xid: xid.to_wire(), step, vote: vote.into(), reason, result, audit_reason };
         let send = |channel, request| async move { SagasClient::new(channel).signal(request).await };
         self.caller.call(self.deadline, request, send, read_status).await
     }

@@ -1853,6 +1853,7 @@ type RollbackRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Xid           []byte                 `protobuf:"bytes,1,opt,name=xid,proto3" json:"xid,omitempty"`
 	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	AuditReason   *string                `protobuf:"bytes,3,opt,name=audit_reason,json=auditReason,proto3,oneof" json:"audit_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1897,6 +1898,13 @@ func (x *RollbackRequest) GetXid() []byte {
 func (x *RollbackRequest) GetReason() string {
 	if x != nil {
 		return x.Reason
+	}
+	return ""
+}
+
+func (x *RollbackRequest) GetAuditReason() string {
+	if x != nil && x.AuditReason != nil {
+		return *x.AuditReason
 	}
 	return ""
 }
@@ -4952,6 +4960,7 @@ func (x *ForgetRequest) GetForce() bool {
 type RetryRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Xid           []byte                 `protobuf:"bytes,1,opt,name=xid,proto3" json:"xid,omitempty"`
+	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4991,6 +5000,13 @@ func (x *RetryRequest) GetXid() []byte {
 		return x.Xid
 	}
 	return nil
+}
+
+func (x *RetryRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
 }
 
 type ListHistoryRequest struct {
@@ -8228,6 +8244,7 @@ type SignalRequest struct {
 	Vote          Vote                   `protobuf:"varint,3,opt,name=vote,proto3,enum=verdict.v1.Vote" json:"vote,omitempty"`
 	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	Result        []byte                 `protobuf:"bytes,5,opt,name=result,proto3" json:"result,omitempty"`
+	AuditReason   *string                `protobuf:"bytes,6,opt,name=audit_reason,json=auditReason,proto3,oneof" json:"audit_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8295,6 +8312,13 @@ func (x *SignalRequest) GetResult() []byte {
 		return x.Result
 	}
 	return nil
+}
+
+func (x *SignalRequest) GetAuditReason() string {
+	if x != nil && x.AuditReason != nil {
+		return *x.AuditReason
+	}
+	return ""
 }
 
 type SagaStatus struct {
@@ -10110,10 +10134,12 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\binstance\x18\x02 \x01(\fR\binstance\"+\n" +
 	"\x13OpenSessionResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\";\n" +
+	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\"t\n" +
 	"\x0fRollbackRequest\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x1e\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12&\n" +
+	"\faudit_reason\x18\x03 \x01(\tH\x00R\vauditReason\x88\x01\x01B\x0f\n" +
+	"\r_audit_reason\"\x1e\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\"\xe6\x01\n" +
@@ -10390,9 +10416,10 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\rForgetRequest\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12,\n" +
 	"\x04word\x18\x02 \x01(\v2\x18.verdict.v1.OperatorNoteR\x04word\x12\x14\n" +
-	"\x05force\x18\x03 \x01(\bR\x05force\" \n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\"8\n" +
 	"\fRetryRequest\x12\x10\n" +
-	"\x03xid\x18\x01 \x01(\fR\x03xid\"\xab\x02\n" +
+	"\x03xid\x18\x01 \x01(\fR\x03xid\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xab\x02\n" +
 	"\x12ListHistoryRequest\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x1b\n" +
 	"\tbefore_ms\x18\x02 \x01(\x04R\bbeforeMs\x12\x1d\n" +
@@ -10669,14 +10696,16 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\x0fFindSagaRequest\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
-	"\adetails\x18\x03 \x01(\bR\adetails\"\x99\x01\n" +
+	"\adetails\x18\x03 \x01(\bR\adetails\"\xd2\x01\n" +
 	"\rSignalRequest\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12\x17\n" +
 	"\x04step\x18\x02 \x01(\rH\x00R\x04step\x88\x01\x01\x12$\n" +
 	"\x04vote\x18\x03 \x01(\x0e2\x10.verdict.v1.VoteR\x04vote\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
-	"\x06result\x18\x05 \x01(\fR\x06resultB\a\n" +
-	"\x05_step\"\xbe\x01\n" +
+	"\x06result\x18\x05 \x01(\fR\x06result\x12&\n" +
+	"\faudit_reason\x18\x06 \x01(\tH\x01R\vauditReason\x88\x01\x01B\a\n" +
+	"\x05_stepB\x0f\n" +
+	"\r_audit_reason\"\xbe\x01\n" +
 	"\n" +
 	"SagaStatus\x12?\n" +
 	"\vtransaction\x18\x01 \x01(\v2\x1d.verdict.v1.TransactionStatusR\vtransaction\x12\x10\n" +
@@ -11413,6 +11442,7 @@ func file_verdict_v1_verdict_proto_init() {
 		return
 	}
 	file_verdict_v1_verdict_proto_msgTypes[6].OneofWrappers = []any{}
+	file_verdict_v1_verdict_proto_msgTypes[14].OneofWrappers = []any{}
 	file_verdict_v1_verdict_proto_msgTypes[20].OneofWrappers = []any{}
 	file_verdict_v1_verdict_proto_msgTypes[22].OneofWrappers = []any{
 		(*WatchEvent_Transition)(nil),

@@ -19,9 +19,9 @@ pub struct ResourceView {
     pub unconfirmed_identity: String,
     pub prepared_count: u64,
     pub prepared: Vec<PreparedView>,
-    /// Branches that have not voted, or not acknowledged the outcome.
+    /// Branches that have not voted, or not acknowledged the outcome. A step of a saga counts only while it is called or parked.
     pub unsettled: u64,
-    /// The age of the oldest transaction that waits for the participant; 0 if none does.
+    /// The longest wait for the participant: since the transaction began, or since the turn of a step came. 0 if nothing waits.
     pub oldest_ms: u64,
     /// After an error: the time until that branch is called again.
     pub next_attempt_ms: u64,

@@ -283,16 +283,25 @@ impl<'a> Call<'a> {
 
     /// Records an action that is not in the log otherwise.
     pub(super) async fn record_action(&self, action: String) {
+        self.record_with_reason(action, "").await;
+    }
+
+    pub(super) async fn record_with_reason(&self, action: String, reason: &str) {
         let who = self.caller.map_or_else(|| "somebody without a certificate".to_owned(), Caller::to_string);
-        let note = OperatorNote { who, why: String::new() };
+        let note = OperatorNote { who, why: protocol::shorten(reason, OperatorNote::MAX_TEXT).into_owned() };
         drop(timeout(AUDIT_TIMEOUT, self.request(protocol::Request::Audit { note, action, fact: None })).await);
     }
 
-    /// Records that an operator or admin did what clients do too.
-    pub(super) async fn record_intervention(&self, action: impl FnOnce() -> String) {
-        if self.caller.is_some_and(|caller| matches!(caller.role, Role::Operator | Role::Admin)) {
-            self.record_action(action()).await;
-        }
+    /// Whether a call that applications make too belongs into the audit. They would flood it, and without credentials they
+    /// look like operators. So such a caller counts only if it has given a reason for the audit.
+    pub(super) fn is_intervention(&self, audit_reason: Option<&str>) -> bool {
+        self.caller.map_or(audit_reason.is_some(), |caller| matches!(caller.role, Role::Operator | Role::Admin))
+    }
+
+    /// The xid with the key of its open transaction. A record of the audit outlasts the place where the key can be looked up.
+    pub(super) fn name_for_audit(&self, xid: Xid) -> String {
+        let key = self.group.read(|ledger, _| ledger.transaction(xid)?.key.clone());
+        key.map_or_else(|| xid.to_string(), |key| format!("{xid} with the key \"{key}\""))
     }
 }
 

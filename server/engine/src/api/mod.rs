@@ -7,6 +7,7 @@
 
 mod access;
 mod attach;
+mod backlog;
 mod backup_log;
 mod backups;
 mod branches;

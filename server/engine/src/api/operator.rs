@@ -24,6 +24,7 @@ use verdict_raft_log::NodeId;
 
 use super::{
     access::Credentials,
+    backlog::Backlog,
     call::{Call, is_reader, page_size},
     context::ApiContext,
     error::ApiError,
@@ -206,7 +207,7 @@ impl LeaderCall for RetryRequest {
     }
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        api.retry(&self.xid, false).await
+        api.retry(&self.xid, false, &self.reason).await
     }
 }
 
@@ -232,7 +233,8 @@ impl LeaderCall for ListResourcesRequest {
             let status = match ResourceKind::parse(address) {
                 // Sagas may wait there for days, and nothing is wrong.
                 ResourceKind::Signal | ResourceKind::Timer => {
-                    let unsettled = api.group.read(|ledger, _| ledger.unsettled_at(name));
+                    let unsettled =
+                        api.group.read(|ledger, coordinator| Backlog::of(ledger, coordinator, name).branches);
                     return ResourceStatus { unsettled, ..resource_status(name, Some(Ok(()))) };
                 }
                 ResourceKind::Database { .. } => api.database_status(name),
@@ -273,12 +275,11 @@ impl ApiContext {
     fn with_backlog(&self, name: &ResourceName, mut status: ResourceStatus) -> ResourceStatus {
         let now = self.group.now();
         self.group.read(|ledger, coordinator| {
-            status.unsettled = ledger.unsettled_at(name);
-            // Skip branches that wait for other branches: in a saga, that can take days.
-            let is_called = |it: &_| coordinator.is_called(*it) && protocol::Parking::of(ledger, *it).is_none();
-            let Some(oldest) = ledger.unsettled_branches(name).find(is_called) else { return };
-            status.oldest_ms = ledger.transaction(oldest.xid).map_or(0, |open| wire::age_ms(open, now));
-            let Some(blocker) = coordinator.blocker(oldest) else { return };
+            let backlog = Backlog::of(ledger, coordinator, name);
+            status.unsettled = backlog.branches;
+            let Some(longest) = backlog.longest else { return };
+            status.oldest_ms = now.since(longest.since);
+            let Some(blocker) = coordinator.blocker(longest.branch) else { return };
             status.next_attempt_ms = blocker.next_attempt_at.map_or(0, |at| at.since(now));
             if status.error.is_empty() {
                 set_error(&mut status, blocker.error);
@@ -293,6 +294,9 @@ impl ApiContext {
         caller: Option<&protocol::Caller>,
     ) -> Result<ListHistoryResponse, ApiError> {
         let mut query = HistoryQuery::from_wire(request).map_err(|error| ApiError::Invalid(error.to_string()))?;
+        if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
+            return Err(ApiError::Invalid("since: it is later than until, so nothing can match".to_owned()));
+        }
         query.limit = page_size(query.limit);
         // A search would reveal a hidden text piece by piece.
         query.skips_reason_texts = is_reader(caller);

@@ -112,8 +112,10 @@ impl LeaderCall for SignalRequest {
         if vote == Vote::Prepared && !is_repeat && !await_check_of_steps(&api.group, xid).await {
             return Err(ApiError::StepIsLost);
         }
-        if !is_repeat {
-            api.record_intervention(|| format!("{verb} step {number} of {xid}")).await;
+        if !is_repeat && api.is_intervention(self.audit_reason.as_deref()) {
+            // Readers see the audit, so the result of an approval stays out of it.
+            let reason = self.audit_reason.as_ref().unwrap_or(&self.reason);
+            api.record_with_reason(format!("{verb} step {number} of {}", api.name_for_audit(xid)), reason).await;
         }
         api.request(request).await?;
         api.saga_status(xid, None)

@@ -16,6 +16,7 @@ use verdict_protocol::{
 
 use super::{
     access::Credentials,
+    backlog,
     call::{Call, Sight, is_reader, page_size},
     context::ApiContext,
     error::ApiError,
@@ -212,7 +213,12 @@ impl LeaderCall for RollbackRequest {
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
         let xid = api.own_xid(&self.xid)?;
-        api.record_intervention(|| format!("asked to cancel {xid}")).await;
+        if api.is_intervention(self.audit_reason.as_deref()) {
+            // Readers see the audit, and the reason of a two-phase rollback may be an exception with data of the business.
+            let of_saga = api.group.read(|ledger, _| ledger.is_saga(xid)).then_some(self.reason.as_str());
+            let reason = self.audit_reason.as_deref().or(of_saga).unwrap_or_default();
+            api.record_with_reason(format!("asked to cancel {}", api.name_for_audit(xid)), reason).await;
+        }
         let text = if self.reason.is_empty() { "the client rolled back".to_owned() } else { self.reason };
         let reason = Reason::new(ReasonCode::Rollback, text);
         api.change(xid, protocol::Request::Rollback { xid, reason }).await
@@ -288,7 +294,8 @@ impl LeaderCall for ListRequest {
                     None => Box::new(ledger.open_after(after)),
                 };
                 for (count, (xid, open)) in (1..).zip(open) {
-                    if matches(ledger, xid, open) {
+                    let is_elsewhere = |resource| backlog::waits_elsewhere(ledger, coordinator, xid, open, resource);
+                    if matches(ledger, xid, open) && !waits_for.as_ref().is_some_and(is_elsewhere) {
                         if page.transactions.len() == limit || bytes > MAX_PAGE_RESULTS {
                             page.more = true;
                             return None;

@@ -126,16 +126,17 @@ impl LeaderCall for ForceRetryRequest {
     type Reply = TransactionStatus;
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        api.retry(&self.xid, true).await
+        api.retry(&self.xid, true, "").await
     }
 }
 
 impl Call<'_> {
     /// Calls all that a transaction waits for, parked steps too.
-    pub(super) async fn retry(&self, xid: &[u8], force: bool) -> Result<TransactionStatus, ApiError> {
+    pub(super) async fn retry(&self, xid: &[u8], force: bool, reason: &str) -> Result<TransactionStatus, ApiError> {
         let xid = wire::xid(xid).map_err(ApiError::Invalid)?;
         let notes = self.group.notes_to_retry(xid, force)?;
-        self.record_action(format!("retried {xid}{}", if force { " by force" } else { "" })).await;
+        let action = format!("retried {}{}", self.name_for_audit(xid), if force { " by force" } else { "" });
+        self.record_with_reason(action, reason).await;
         if !notes.is_empty() {
             self.request(protocol::Request::Note { xid, notes }).await?;
         }

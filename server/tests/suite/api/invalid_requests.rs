@@ -54,7 +54,7 @@ async fn check(cluster: &Cluster, channel: Channel) {
         let commit =
             v1::CommitRequest { xid: bad.clone(), branches: vec![], vote_timeout_ms: 0, delegate: None, session: None };
         fails(transactions.commit(commit).await, InvalidArgument, Detail::Invalid, "UUIDv7");
-        let rollback = v1::RollbackRequest { xid: bad.clone(), reason: String::new() };
+        let rollback = v1::RollbackRequest { xid: bad.clone(), ..Default::default() };
         fails(transactions.rollback(rollback).await, InvalidArgument, Detail::Invalid, "UUIDv7");
         fails(transactions.get(v1::GetRequest { xid: bad }).await, InvalidArgument, Detail::Invalid, "UUIDv7");
     }
