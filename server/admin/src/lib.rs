@@ -5,6 +5,7 @@ pub mod choices;
 pub mod commit;
 pub mod connect;
 mod databases;
+pub mod interventions;
 pub mod outbox;
 pub mod preview;
 pub mod relays;

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use verdict_client::{EndedTransaction, HistoryPage, LogTime, Xid};
+use verdict_client::{EndedTransaction, HistoryPage, HistoryQuery, LogTime, Verdict, Xid};
 
 use super::transaction::{ReasonView, reason_view};
 
@@ -42,6 +42,15 @@ pub fn parse_cursor(text: &str) -> Result<(LogTime, Xid), String> {
     let invalid = || "write ENDED_MS/XID, as printed after the previous page".to_owned();
     let (at, xid) = text.split_once('/').ok_or_else(invalid)?;
     Ok((LogTime::from_millis(at.parse().map_err(|_| invalid())?), Xid::parse(xid).map_err(|error| error.to_string())?))
+}
+
+/// The latest ended transaction with this key. An abort frees the key, so only the history has it then. None also if the
+/// caller may not search the history.
+pub async fn find_by_key(cluster: &Verdict, key: &str) -> Option<Xid> {
+    let query = HistoryQuery { text: Some(key.to_owned()), limit: 1_000, ..HistoryQuery::default() };
+    // The search also finds longer keys, and reasons.
+    let has_key = |ended: &EndedTransaction| ended.key.clone().is_some_and(|its| String::from(its) == key);
+    cluster.history(query).await.ok()?.transactions.into_iter().find(has_key).map(|ended| ended.xid)
 }
 
 pub fn view(page: HistoryPage) -> PageView {

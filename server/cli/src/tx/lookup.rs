@@ -1,13 +1,16 @@
 //! Finds the transaction that an argument names, by its xid or its idempotency key.
 
-use verdict_admin::connect::ClientError;
+use verdict_admin::{connect::ClientError, views::history};
 use verdict_client::{CallError, Outcome, RefusalCode, State, Verdict, Xid};
 use verdict_proto::v1::{ListSagasRequest, ListedSaga};
 
 /// A key may look like an xid. Such a text is tried as a key only if the cluster does not know the xid.
 pub(crate) async fn find_xid(cluster: &Verdict, text: &str) -> Result<Xid, ClientError> {
     let Ok(xid) = Xid::parse(text) else {
-        return find_by_key(cluster, text).await?.ok_or_else(|| {
+        if let Some(xid) = find_by_key(cluster, text).await? {
+            return Ok(xid);
+        }
+        return history::find_by_key(cluster, text).await.ok_or_else(|| {
             ClientError::Settings(format!(
                 "{text:?} is neither an xid nor a known idempotency key: `verdict tx list` shows open transactions, \
                  and operators can search ended ones with `verdict tx history --text`"

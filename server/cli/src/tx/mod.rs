@@ -281,7 +281,7 @@ async fn connect_and_find(client: &ClientArgs, name: &str) -> Result<(Verdict, X
 
 /// A cancel also gets no reply while the cluster waits for a pivot. The status tells that from a cluster that is down.
 pub(super) async fn cancel(cluster: &Verdict, xid: Xid, reason: String) -> Result<Outcome, ClientError> {
-    let error = match cluster.resume(xid).rollback(reason).await {
+    let error = match cluster.cancel_by_hand(xid, reason).await {
         Err(error @ CallError::Unknown { .. }) => error,
         decided => return Ok(decided?.outcome),
     };

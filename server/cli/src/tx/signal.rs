@@ -5,6 +5,7 @@ use std::{fmt::Write as _, process::ExitCode};
 use clap::{ArgGroup, Args};
 use verdict_admin::{
     connect::ClientError,
+    interventions::{Obstacle, has_other_result},
     views::{
         event::clock_time,
         saga::SagaView,
@@ -23,7 +24,8 @@ use crate::client::ClientArgs;
 
 /// Approve or reject a step of a saga that is a signal.
 ///
-/// Exits with 1 if it came too late: an approval for an aborted saga, or a rejection that has not aborted it.
+/// Exits with 1 if it came too late: an approval for an aborted saga or after one with another result, or a rejection
+/// that has not aborted it.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("answer").args(["approve", "reject"]).required(true)))]
 pub(crate) struct Signal {
@@ -41,8 +43,8 @@ pub(crate) struct Signal {
     /// The result of an approved step, for the steps behind it.
     #[arg(long, value_name = "TEXT", conflicts_with = "reject")]
     result: Option<String>,
-    /// Why it is rejected. It is kept with the outcome.
-    #[arg(long, value_name = "TEXT", conflicts_with = "approve")]
+    /// Why. It is kept in the audit, and with the outcome of a rejection.
+    #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
@@ -60,18 +62,23 @@ pub(crate) struct Find {
 
 impl Signal {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+        let result = self.result.unwrap_or_default();
+        let reason = self.reason.unwrap_or_default();
         let signal = if self.approve {
-            verdict_client::Signal::Approve(self.result.unwrap_or_default().into())
+            verdict_client::Signal::Approve(result.clone().into())
         } else {
-            verdict_client::Signal::Reject(self.reason.unwrap_or_default())
+            verdict_client::Signal::Reject(reason.clone())
         };
         let (cluster, xid) = super::connect_and_find(&self.client, &self.xid).await?;
-        let status = cluster.signal(xid, self.step, signal).await?;
+        let status = cluster.signal_by_hand(xid, self.step, signal, reason).await?;
         show(&self.client, &status)?;
-        if status.agrees_with(self.approve) {
+        if !status.agrees_with(self.approve) {
+            eprintln!("verdict: the signal came too late, and has changed nothing");
+        } else if has_other_result(&status, self.step, result.as_bytes()) {
+            eprintln!("verdict: {}", Obstacle::OtherResult);
+        } else {
             return Ok(ExitCode::SUCCESS);
         }
-        eprintln!("verdict: the signal came too late, and has changed nothing");
         Ok(ExitCode::FAILURE)
     }
 }
