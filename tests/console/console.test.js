@@ -143,7 +143,7 @@ test("a link that gets the focus during a refresh keeps it", async () => {
       const page = await (await fetchPage(address)).text();
       // The timer runs after the page's script has handled the reply.
       setTimeout(() => resolve(document.activeElement === link));
-      return { text: async () => page };
+      return { ok: true, text: async () => page };
     };
   }));
   assert.ok(hasKeptFocus);
@@ -200,8 +200,9 @@ test("an operator finds a saga by its key, sees its input, and approves or rejec
     };
     await find();
     await tab.getByText('"note": "<b>long').waitFor();
-    await tab.getByLabel("result or reason").fill("by phone");
-    await tab.getByLabel("result or reason").press("Enter");
+    const field = tab.getByRole("textbox", { name: button === "Approve" ? "Result for later steps" : "Reason", exact: true });
+    await field.fill("by phone");
+    await field.press("Enter");
     assert.equal((await cluster.ask(`/v1/sagas/${xid}`)).outcome, null);
     await tab.getByRole("button", { name: button }).click();
     await waitFor("the history has it", async () => (await cluster.ask(`/v1/history?text=${xid}`)).transactions.length > 0);

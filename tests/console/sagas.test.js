@@ -104,10 +104,11 @@ test("the overview has one notice for all failing services", async () => {
 test("several are approved at once, and one for which it is too late is named", async () => {
   const keys = await search({ key: "der 123" });
   await tab.getByLabel("Select all").check();
-  const { xid } = await find(keys.pop());
+  const late = keys.pop();
+  const { xid } = await find(late);
   await cluster.ask(`/v1/sagas/${xid}/cancel`, { reason: "first" });
   await press("Approve");
-  assert.deepEqual(await tab.locator(".notice").allTextContents(), ["10 sagas were approved.", `${xid}: it is aborted already`]);
+  assert.deepEqual(await tab.locator(".notice").allTextContents(), ["10 sagas were approved.", `${late}: it is aborted already`]);
   for (const key of keys) assert.equal((await find(key)).outcome, "COMMITTED");
 });
 
@@ -125,13 +126,13 @@ test("an approval reaches only the signal that was shown", async () => {
 test("a selection outlasts refreshes and Enter, and a cancel needs a reason", async () => {
   await search({ key: "der 4711" });
   await tab.getByLabel("Select Order").check();
-  await tab.getByLabel("result or reason").press("Enter");
+  await tab.getByLabel("selected sagas, reason").press("Enter");
   await tab.waitForTimeout(6000);
   await press("Cancel");
   assert.match(await tab.getByRole("alert").textContent(), /needs a reason/);
   await tab.goBack();
   await tab.getByLabel("Select Order").check();
-  await tab.getByLabel("result or reason").fill("out of stock");
+  await tab.getByLabel("selected sagas, reason").fill("out of stock");
   const { xid } = await find("Order 4711");
   await press("Cancel");
   assert.match((await cluster.ask(`/v1/sagas/${xid}`)).reason.text, /out of stock/);

@@ -7,14 +7,13 @@ use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 use tokio::time::timeout;
 use verdict_admin::views::{saga::SagaView, states::PIVOT_IS_DECIDING};
-use verdict_client::{CallError, Saga, SagaStep, Signal, Verdict};
+use verdict_client::{CallError, Saga, SagaStatus, SagaStep, Signal, State, Verdict, Xid};
 
 use super::{
     Reply,
     route::{Request, Route},
 };
 use crate::common::{
-    operations::cancel_saga,
     problem::Problem,
     requests::{Nothing, Rollback, Span},
 };
@@ -184,6 +183,20 @@ async fn cancel(request: Request, input: Rollback) -> Reply<SagaView> {
     let xid = request.xid()?;
     let saga = cancel_saga(&request.visitor.cluster, xid, &input.reason).await?;
     saga.map(Into::into).ok_or_else(|| Problem::unknown(PIVOT_IS_DECIDING).about(xid))
+}
+
+/// Returns the saga with its outcome, or None while its pivot is deciding.
+async fn cancel_saga(cluster: &Verdict, xid: Xid, reason: &str) -> Result<Option<SagaStatus>, Problem> {
+    // A rollback would record an outcome for a mistyped xid.
+    cluster.saga_status(xid).await?;
+    let about = |error: CallError| Problem::from(error).about(xid);
+    let cancelled = cluster.resume(xid).rollback(reason).await;
+    let saga = cluster.saga_status(xid).await.map_err(about)?;
+    match cancelled {
+        Err(CallError::Unknown { .. }) if saga.transaction.state == State::Delegated => Ok(None),
+        Err(CallError::Unknown { .. }) if saga.transaction.decision.is_some() => Ok(Some(saga)),
+        cancelled => cancelled.map(|_| Some(saga)).map_err(about),
+    }
 }
 
 async fn signal(request: Request, input: NewSignal) -> Reply<SagaView> {

@@ -7,7 +7,7 @@ use verdict_admin::{
         transaction::{TransactionView, view},
     },
 };
-use verdict_client::{CallError, SagaStatus, State, Verdict, WatchQuery, Xid};
+use verdict_client::{Verdict, WatchQuery, Xid};
 
 use super::{problem::Problem, requests as input, visitor::Visitor};
 
@@ -33,19 +33,5 @@ pub(crate) async fn find_xid(cluster: &Verdict, name: &str) -> Result<Xid, Probl
     match Xid::parse(name) {
         Ok(xid) => Ok(xid),
         Err(_) => Ok(cluster.find_saga(name).await?.transaction.xid),
-    }
-}
-
-/// Returns the saga with its outcome, or None while its pivot is deciding.
-pub(crate) async fn cancel_saga(cluster: &Verdict, xid: Xid, reason: &str) -> Result<Option<SagaStatus>, Problem> {
-    // A rollback would record an outcome for a mistyped xid.
-    cluster.saga_status(xid).await?;
-    let about = |error: CallError| Problem::from(error).about(xid);
-    let cancelled = cluster.resume(xid).rollback(reason).await;
-    let saga = cluster.saga_status(xid).await.map_err(about)?;
-    match cancelled {
-        Err(CallError::Unknown { .. }) if saga.transaction.state == State::Delegated => Ok(None),
-        Err(CallError::Unknown { .. }) if saga.transaction.decision.is_some() => Ok(Some(saga)),
-        cancelled => cancelled.map(|_| Some(saga)).map_err(about),
     }
 }

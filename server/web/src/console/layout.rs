@@ -38,6 +38,8 @@ pub(super) fn layout(title: &str, menu: &Markup, body: &Markup) -> Markup {
                     a.brand href="/" { "Verdict" }
                     (menu)
                 }
+                // The script fills it.
+                div.freshness role="status" {}
                 main id="main" { (body) }
             }
         }
@@ -86,6 +88,11 @@ pub(super) fn nothing(page: &Page, text: &Markup) -> Markup {
         Some(problem) => html! { p.notice.bad { "Not known now: " (problem) } },
         None => html! { p.notice { (text) } },
     }
+}
+
+/// Why a request has failed. The script looks for it in the reply to a refresh.
+pub(super) fn alert(text: &str) -> Markup {
+    html! { p.notice.bad role="alert" { (text) } }
 }
 
 /// Such as `4.2 s`.

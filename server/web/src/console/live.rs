@@ -10,11 +10,11 @@ use verdict_admin::views::{
     event::{EventView, clock_time},
     transaction::reason_text,
 };
-use verdict_client::WatchQuery;
+use verdict_client::{ResourceName, WatchQuery};
 
 use super::{
-    layout::{TRANSACTIONS, badge, link, number, show as show_page, timestamp},
-    page::{Failure, Html, Page, Query},
+    layout::{TRANSACTIONS, alert, badge, link, number, show as show_page, timestamp},
+    page::{Failure, Page, Query},
 };
 use crate::common::{operations::past_events, problem::Problem, requests::parse_resource};
 
@@ -34,7 +34,14 @@ pub(super) struct Filter {
     cluster: String,
 }
 
-pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Html {
+impl Filter {
+    fn resource(&self) -> Result<Option<ResourceName>, Problem> {
+        Some(self.resource.trim().to_owned()).filter(|name| !name.is_empty()).map(parse_resource).transpose()
+    }
+}
+
+pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> impl IntoResponse {
+    let problem = filter.resource().err();
     let cluster = page.summary.status.cluster.as_deref().unwrap_or_default();
     let after = page.summary.status.applied_index.saturating_sub(PAST_ENTRIES);
     let body = html! {
@@ -42,17 +49,21 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Html {
         form.filters method="get" {
             label { "Resource " input name="resource" value=(filter.resource); }
             button { "Filter" }
-            button type="button" data-pause="" { "Pause" }
+            @if problem.is_none() { button type="button" data-pause="" { "Pause" } }
         }
-        div.scroll tabindex="0" {
-            table {
-                thead { tr { th { "Log index" } th { "Time" } th { "Transaction" } th { "What happened" } th { "Resources" } } }
-                tbody data-live={ "/live/rows?resource=" (filter.resource) "&cluster=" (cluster) } data-after=(after) {}
+        @if let Some(problem) = &problem {
+            (alert(&problem.detail))
+        } @else {
+            div.scroll tabindex="0" {
+                table {
+                    thead { tr { th { "Log index" } th { "Time" } th { "Transaction" } th { "What happened" } th { "Resources" } } }
+                    tbody data-live={ "/live/rows?resource=" (filter.resource.trim()) "&cluster=" (cluster) } data-after=(after) {}
+                }
             }
         }
         noscript { p.notice { "This page needs its script. On the command line: " code { "verdict tx watch" } } }
     };
-    Ok(show_page(TRANSACTIONS, &page, &body))
+    (problem.map_or(StatusCode::OK, |problem| problem.status()), show_page(TRANSACTIONS, &page, &body))
 }
 
 pub(super) async fn rows(page: Page, Query(filter): Query<Filter>) -> Result<impl IntoResponse, Failure> {
@@ -60,7 +71,7 @@ pub(super) async fn rows(page: Page, Query(filter): Query<Filter>) -> Result<imp
         let text = "there is another cluster at this address now: load the page again";
         return Err(Problem::new(StatusCode::CONFLICT, "OTHER_CLUSTER", text).into());
     }
-    let resource = Some(filter.resource).filter(|name| !name.is_empty()).map(parse_resource).transpose()?;
+    let resource = filter.resource()?;
     let events =
         past_events(&page.visitor, WatchQuery { after: filter.after, resource, ..WatchQuery::default() }).await?;
     let skipped = events.events.len().saturating_sub(MAX_ROWS);

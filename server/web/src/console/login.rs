@@ -2,29 +2,66 @@
 
 use axum::{
     extract::State,
-    http::{HeaderName, header},
+    http::{HeaderName, Method, header, request::Parts},
     response::{IntoResponse, Redirect, Response},
 };
 use maud::{Markup, html};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::{layout::layout, page::Form};
+use super::{
+    layout::{alert, layout},
+    page::{Form, Query},
+};
 use crate::common::visitor::{Site, TOKEN_COOKIE};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Login {
     token: String,
+    #[serde(default)]
+    next: String,
 }
 
-pub(super) async fn show() -> Markup {
-    form(None)
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Arrival {
+    /// The address that the visitor has asked for.
+    next: String,
+    revoked: bool,
 }
 
-fn form(problem: Option<&str>) -> Markup {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    NoToken,
+    Revoked,
+}
+
+/// Leads to the login, and from there back to the address of the request.
+pub(super) fn ask(request: &Parts, cause: Cause) -> Response {
+    // The address of a form has no page.
+    let asked = request.uri.path_and_query().filter(|_| request.method == Method::GET);
+    let next = utf8_percent_encode(asked.map_or("/", |asked| asked.as_str()), NON_ALPHANUMERIC);
+    let revoked = if cause == Cause::Revoked { "&revoked=true" } else { "" };
+    Redirect::to(&format!("/login?next={next}{revoked}")).into_response()
+}
+
+/// Anybody can write a link to the login, so it leads only to a path of this site. Browsers read `//host` and `/\host` as
+/// another site, and skip tabs and line breaks.
+fn own_address(next: &str) -> &str {
+    let is_path = next.starts_with('/') && !next[1..].starts_with(['/', '\\']);
+    if is_path && next.bytes().all(|byte| byte.is_ascii_graphic()) { next } else { "/" }
+}
+
+pub(super) async fn show(Query(Arrival { next, revoked }): Query<Arrival>) -> Markup {
+    form(revoked.then_some("Your token is not valid any more. Log in with another one."), &next)
+}
+
+fn form(problem: Option<&str>, next: &str) -> Markup {
     let body = html! {
         h1 { "Log in" }
-        @if let Some(problem) = problem { p.notice.bad role="alert" { (problem) } }
+        @if let Some(problem) = problem { (alert(problem)) }
         form.decision method="post" action="/login" {
+            input type="hidden" name="next" value=(next);
             label { "Token " input type="password" name="token" required autofocus autocomplete="current-password"; }
             button { "Log in" }
         }
@@ -33,15 +70,15 @@ fn form(problem: Option<&str>) -> Markup {
     layout("Log in", &html! {}, &body)
 }
 
-pub(super) async fn log_in(State(site): State<Site>, Form(Login { token }): Form<Login>) -> Response {
+pub(super) async fn log_in(State(site): State<Site>, Form(Login { token, next }): Form<Login>) -> Response {
     let token = token.trim();
     let checked = match site.visit(Some(token)) {
         Ok(visitor) => visitor.cluster.cluster_status().await.map_err(|error| error.to_string()),
         Err(problem) => Err(problem.detail),
     };
     match checked {
-        Ok(_) => (cookie(&site, token), Redirect::to("/")).into_response(),
-        Err(problem) => form(Some(&problem)).into_response(),
+        Ok(_) => (cookie(&site, token), Redirect::to(own_address(&next))).into_response(),
+        Err(problem) => form(Some(&problem), &next).into_response(),
     }
 }
 

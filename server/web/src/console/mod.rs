@@ -4,6 +4,7 @@
 //!   Page (who asks, and a summary of the cluster) ──▶ a function for each page ──▶ layout
 //! ```
 
+mod audit;
 mod chart;
 mod cluster;
 mod errors;
@@ -55,7 +56,7 @@ pub(crate) fn router() -> Router<Site> {
         .route("/losses", get(losses::show))
         .route("/cluster", get(cluster::show))
         .route("/settings", get(cluster::settings))
-        .route("/audit", get(cluster::audit))
+        .route("/audit", get(audit::show))
         .route("/login", get(login::show).post(login::log_in))
         .route("/logout", post(login::log_out))
         .fallback(page::not_found)

@@ -5,14 +5,18 @@ use std::sync::Arc;
 use axum::{
     extract::{FromRequest, FromRequestParts, Request},
     http::{Method, StatusCode, Uri, request::Parts},
-    response::{IntoResponse, Redirect, Response},
+    response::{IntoResponse, Response},
 };
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 use verdict_admin::{outbox::Outbox, summary::Summary};
+use verdict_client::RefusalCode;
 use verdict_telemetry::metrics::Metrics;
 
-use super::layout::{layout, menu};
+use super::{
+    layout::{alert, layout, menu},
+    login::{self, Cause},
+};
 use crate::common::{
     problem::Problem,
     visitor::{Site, Visitor},
@@ -34,9 +38,11 @@ impl FromRequestParts<Site> for Page {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, site: &Site) -> Result<Self, Response> {
-        let visitor = Visitor::from_request_parts(parts, site).await.map_err(reject)?;
-        let summary = site.summaries.get(&visitor.target, &visitor.cluster).await;
-        let summary = summary.map_err(|error| reject(error.into()))?;
+        let visitor = Visitor::from_request_parts(parts, site).await.map_err(|_| login::ask(parts, Cause::NoToken))?;
+        let summary = match site.summaries.get(&visitor.target, &visitor.cluster).await {
+            Ok(summary) => summary,
+            Err(error) => return Err(reject(parts, &visitor, error.into()).await),
+        };
         let has_login = visitor.target.token.is_some();
         let metrics = site.metrics.clone();
         let outboxes = Arc::clone(&site.outboxes);
@@ -70,12 +76,16 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Form<T> {
     }
 }
 
-/// Asks for a token, or shows why there is no page.
-fn reject(problem: Problem) -> Response {
-    match problem.status() {
-        StatusCode::UNAUTHORIZED => Redirect::to("/login").into_response(),
-        _ => Failure(problem).into_response(),
+/// Asks for another token, or shows why there is no page.
+async fn reject(parts: &Parts, visitor: &Visitor, problem: Problem) -> Response {
+    if problem.status() == StatusCode::FORBIDDEN && visitor.target.token.is_some() {
+        // Each role may call this, so a refusal means that the token itself is not accepted.
+        let version = visitor.cluster.node_version().await;
+        if version.is_err_and(|error| error.code() == Some(RefusalCode::Forbidden)) {
+            return login::ask(parts, Cause::Revoked);
+        }
     }
+    Failure(problem).into_response()
 }
 
 /// An error as a page.
@@ -93,7 +103,8 @@ impl IntoResponse for Failure {
         let Self(problem) = self;
         let body = html! {
             h1 { "That did not work" }
-            p.notice.bad role="alert" { (problem.detail) }
+            (alert(&problem.detail))
+            @if problem.status() == StatusCode::FORBIDDEN { p { a href="/login" { "Log in with another token" } } }
         };
         (problem.status(), layout("Error", &menu("Error", None), &body)).into_response()
     }

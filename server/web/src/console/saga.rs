@@ -1,17 +1,20 @@
 //! The forms for sagas: the search by key, signals, and the cancel.
 
-use axum::{extract::Path, response::Redirect};
+use axum::{extract::Path, http::StatusCode, response::Redirect};
 use maud::{Markup, html};
 use serde::Deserialize;
-use verdict_admin::views::{states::PIVOT_IS_DECIDING, transaction::TransactionView};
-use verdict_client::{SagaStatus, Signal, State};
+use verdict_admin::{
+    interventions::{self, Effect, Obstacle},
+    views::{states::PIVOT_IS_DECIDING, transaction::TransactionView},
+};
+use verdict_client::{Outcome, SagaStatus, State};
 use verdict_protocol::ResourceKind;
 
 use super::{
     page::{Failure, Form, Page, Query},
     resolve::{ReasonForm, check_role},
 };
-use crate::common::{operations::cancel_saga, problem::Problem, requests::parse_xid};
+use crate::common::{problem::Problem, requests::parse_xid};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct FindQuery {
@@ -22,8 +25,11 @@ pub(super) struct FindQuery {
 pub(super) struct SignalForm {
     step: u32,
     approve: bool,
-    /// The result of an approval, or the reason of a rejection.
-    text: String,
+    #[serde(default)]
+    reason: String,
+    /// Of an approval.
+    #[serde(default)]
+    result: String,
 }
 
 pub(super) async fn find(page: Page, Query(query): Query<FindQuery>) -> Result<Redirect, Failure> {
@@ -42,10 +48,12 @@ pub(super) async fn signal_forms(page: &Page, saga: &SagaStatus) -> Result<Marku
     let steps = saga.transaction.branches.iter();
     Ok(html! {
         @for step in steps.filter(|step| step.vote.is_none() && is_signal(step.resource.as_str())) {
-            form.filters method="post" action={ "/transactions/" (saga.transaction.xid) "/signal" } {
+            form.filters.signal method="post" action={ "/transactions/" (saga.transaction.xid) "/signal" } {
                 input type="hidden" name="step" value=(step.number);
+                strong { "Step " (step.number) " (" (step.resource.as_str()) ")" }
                 // In an `input`, Enter would press the first button.
-                label { "Step " (step.number) " (" (step.resource.as_str()) "), result or reason " textarea name="text" rows="1" {} }
+                label { "Reason " textarea name="reason" rows="1" maxlength="256" data-keep={ "reason " (step.number) } {} }
+                label { "Result for later steps " textarea name="result" rows="1" data-keep={ "result " (step.number) } {} }
                 button name="approve" value="true" { "Approve" }
                 button.danger name="approve" value="false" { "Reject" }
             }
@@ -56,17 +64,20 @@ pub(super) async fn signal_forms(page: &Page, saga: &SagaStatus) -> Result<Marku
 pub(super) async fn signal(
     page: Page,
     Path(xid): Path<String>,
-    Form(SignalForm { step, approve, text }): Form<SignalForm>,
+    Form(SignalForm { step, approve, reason, result }): Form<SignalForm>,
 ) -> Result<Redirect, Failure> {
     check_role(&page)?;
     let xid = parse_xid(&xid)?;
-    let text = text.trim().to_owned();
-    let signal = if approve { Signal::Approve(text.into()) } else { Signal::Reject(text) };
-    if !page.visitor.cluster.signal(xid, Some(step), signal).await?.agrees_with(approve) {
-        let text = "the signal came too late: the saga's page shows its outcome";
-        return Err(Problem::new(axum::http::StatusCode::CONFLICT, "CLOSED", text).into());
+    let cluster = &page.visitor.cluster;
+    let effect = if approve {
+        interventions::approve(cluster, xid, step, result.trim(), reason.trim()).await?
+    } else {
+        interventions::reject(cluster, xid, step, reason.trim()).await?
+    };
+    match effect {
+        Effect::Done => Ok(Redirect::to(&format!("/transactions/{xid}"))),
+        Effect::Unchanged(obstacle) => Err(too_late("signal", obstacle)),
     }
-    Ok(Redirect::to(&format!("/transactions/{xid}")))
 }
 
 pub(super) fn check_reason(reason: &str) -> Result<(), Problem> {
@@ -82,8 +93,24 @@ pub(super) async fn cancel(
     let xid = parse_xid(&xid)?;
     let reason = form.reason.trim();
     check_reason(reason)?;
-    cancel_saga(&page.visitor.cluster, xid, reason).await?;
-    Ok(Redirect::to(&format!("/transactions/{xid}?cancel=true")))
+    match interventions::cancel(&page.visitor.cluster, xid, reason).await? {
+        Effect::Unchanged(obstacle @ Obstacle::Decided(Outcome::Aborted)) => Err(too_late("cancel", obstacle)),
+        // The saga's page explains the other obstacles, and follows a pivot to its end.
+        Effect::Done | Effect::Unchanged(_) => Ok(Redirect::to(&format!("/transactions/{xid}?cancel=true"))),
+    }
+}
+
+fn too_late(action: &str, obstacle: Obstacle) -> Failure {
+    Problem::new(StatusCode::CONFLICT, "CLOSED", format!("the {action} came too late: {obstacle}")).into()
+}
+
+pub(super) fn cancel_form(saga: &TransactionView) -> Markup {
+    html! {
+        form.actions method="post" action={ "/transactions/" (saga.xid) "/cancel" } {
+            input name="reason" required maxlength="256" aria-label="Reason to cancel" placeholder="Reason to cancel" data-keep="cancel";
+            button.danger title="Abort the saga, and undo its steps" { "Cancel" }
+        }
+    }
 }
 
 /// Why a cancel or the deadline has not aborted the saga. Empty if it has.

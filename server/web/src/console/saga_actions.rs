@@ -6,8 +6,8 @@ use axum::extract::RawQuery;
 use futures_util::{StreamExt as _, stream};
 use maud::{Markup, html};
 use serde::Deserialize;
-use verdict_admin::views::states::PIVOT_IS_DECIDING;
-use verdict_client::{Signal, Verdict, Xid};
+use verdict_admin::interventions::{self, Effect, Obstacle};
+use verdict_client::{Verdict, Xid};
 use verdict_support::format::format_count;
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
     resolve::check_role,
     saga::check_reason,
 };
-use crate::common::{operations::cancel_saga, problem::Problem, requests::parse_xid};
+use crate::common::{problem::Problem, requests::parse_xid};
 
 const CALLS_AT_ONCE: usize = 16;
 /// Those of one page.
@@ -33,7 +33,10 @@ enum Action {
 #[derive(Debug, Deserialize)]
 pub(super) struct Selection {
     r#do: Action,
-    text: String,
+    reason: String,
+    /// Of an approval.
+    #[serde(default)]
+    result: String,
     /// By xid, the signals that the page has shown. An approval must not reach one whose turn has come since.
     #[serde(flatten)]
     sagas: BTreeMap<String, String>,
@@ -44,7 +47,8 @@ pub(super) fn buttons() -> Markup {
         div.filters.selection {
             // Enter in a checkbox presses the first button.
             button disabled hidden {}
-            label { "For the selected sagas, result or reason " input name="text" maxlength="256" size="18"; }
+            label { "For the selected sagas, reason " input name="reason" maxlength="256" size="18"; }
+            label { "Result of an approval " input name="result" maxlength="256" size="10"; }
             button name="do" value="approve" { "Approve" }
             button name="do" value="retry" { "Retry" }
             button.danger name="do" value="cancel" { "Cancel" }
@@ -52,41 +56,72 @@ pub(super) fn buttons() -> Markup {
     }
 }
 
-impl Action {
-    async fn apply(self, cluster: &Verdict, xid: Xid, signals: &str, text: &str) -> Result<(), String> {
-        let is_in_time = match self {
-            Self::Approve => {
-                let step = signals.parse().map_err(|_| "it waits for no approval, or for several: use its page")?;
-                cluster.signal(xid, Some(step), Signal::Approve(text.into())).await.map(|it| it.agrees_with(true))
-            }
-            Self::Cancel => {
-                let saga = cancel_saga(cluster, xid, text).await.map_err(|problem| problem.detail)?;
-                Ok(saga.ok_or(PIVOT_IS_DECIDING)?.agrees_with(false))
-            }
-            Self::Retry => cluster.retry(xid).await.map(|_| true),
+/// What the action has done to one saga.
+struct Report {
+    xid: Xid,
+    /// Looked up only if the action was not done.
+    key: Option<String>,
+    result: Result<Effect, Problem>,
+}
+
+impl Selection {
+    async fn report(&self, cluster: &Verdict, xid: Xid, signals: &str) -> Report {
+        let result = self.apply_to(cluster, xid, signals).await;
+        let key = match &result {
+            Ok(Effect::Done) => None,
+            // The cluster does not reply, and a lookup would wait as long again.
+            Err(problem) if problem.status().is_server_error() => None,
+            Ok(Effect::Unchanged(_)) | Err(_) => cluster.saga_details(xid).await.ok().and_then(|saga| saga.key),
         };
-        let outcome = if self == Self::Approve { "aborted" } else { "committed" };
-        is_in_time.map_err(|error| error.to_string())?.then_some(()).ok_or_else(|| format!("it is {outcome} already"))
+        Report { xid, key, result }
+    }
+
+    async fn apply_to(&self, cluster: &Verdict, xid: Xid, signals: &str) -> Result<Effect, Problem> {
+        let reason = self.reason.trim();
+        Ok(match self.r#do {
+            Action::Approve => {
+                let unclear = |_| Problem::invalid("it waits for no approval, or for several: use its page");
+                interventions::approve(cluster, xid, signals.parse().map_err(unclear)?, self.result.trim(), reason)
+                    .await?
+            }
+            Action::Cancel => interventions::cancel(cluster, xid, reason).await?,
+            Action::Retry => interventions::retry(cluster, xid, reason).await?,
+        })
+    }
+}
+
+impl Report {
+    /// Empty if the action was done.
+    fn draw(&self) -> Markup {
+        let xid = self.xid.to_string();
+        let name = html! { @if let Some(key) = &self.key { a href={ "/transactions/" (xid) } { (key) } } @else { (link(&xid)) } };
+        html! {
+            @match &self.result {
+                Ok(Effect::Done) => {}
+                Ok(Effect::Unchanged(obstacle @ Obstacle::PivotIsDeciding)) => { p.notice.warn { (name) ": " (obstacle) } }
+                Ok(Effect::Unchanged(obstacle)) => { p.notice.bad { (name) ": " (obstacle) } }
+                Err(problem) => { p.notice.bad { (name) ": " (problem.detail) } }
+            }
+        }
     }
 }
 
 pub(super) async fn apply(page: Page, RawQuery(filter): RawQuery, Form(selection): Form<Selection>) -> Html {
     check_role(&page)?;
     let action = selection.r#do;
-    let text = selection.text.trim();
     let cluster = &page.visitor.cluster;
     if !(1..=ROWS).contains(&selection.sagas.len()) {
         return Err(Problem::invalid(format!("select 1 to {ROWS} sagas")).into());
     }
     if action == Action::Cancel {
-        check_reason(text)?;
+        check_reason(selection.reason.trim())?;
     }
     let mut calls = Vec::new();
     for (name, signals) in &selection.sagas {
-        calls.push(action.apply(cluster, parse_xid(name)?, signals, text));
+        calls.push(selection.report(cluster, parse_xid(name)?, signals));
     }
-    let results: Vec<_> = stream::iter(calls).buffered(CALLS_AT_ONCE).collect().await;
-    let done = results.iter().flatten().count() as u64;
+    let reports: Vec<_> = stream::iter(calls).buffered(CALLS_AT_ONCE).collect().await;
+    let done = reports.iter().filter(|report| matches!(report.result, Ok(Effect::Done))).count() as u64;
     let verb = match action {
         Action::Approve => "approved",
         Action::Cancel => "cancelled",
@@ -95,11 +130,7 @@ pub(super) async fn apply(page: Page, RawQuery(filter): RawQuery, Form(selection
     let body = html! {
         h1 { (TRANSACTIONS) }
         p.notice.good[done > 0] { (format_count(done, "saga was", "sagas were")) " " (verb) "." }
-        @for (xid, result) in selection.sagas.keys().zip(&results) {
-            @if let Err(problem) = result {
-                p class={ "notice " (if problem == PIVOT_IS_DECIDING { "warn" } else { "bad" }) } { (link(xid)) ": " (problem) }
-            }
-        }
+        @for report in &reports { (report.draw()) }
         p { a href={ "/transactions?" (filter.unwrap_or_default()) } { "Back to the list" } }
     };
     Ok(show_page(TRANSACTIONS, &page, &body))

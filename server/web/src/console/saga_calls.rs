@@ -53,8 +53,12 @@ pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
         format!("{}.{}%", permille / 10, permille % 10)
     };
     let foot = ROW * started.len();
-    // A call that got no reply ended when its undo began.
-    let given_up = |call: &CallView| calls.iter().find(|it| it.step == call.step && it.action == "undo")?.started_ms;
+    // A call that got no reply ended when its undo began. Without an undo it ended with the abort, as the first undo began.
+    let undos = || calls.iter().filter(|it| ["undo", "prevent"].contains(&it.action));
+    let given_up = |call: &CallView| {
+        let own = undos().find(|it| it.step == call.step).and_then(|it| it.started_ms);
+        own.or_else(|| undos().filter_map(|it| it.started_ms).min()).max(call.started_ms)
+    };
     let is_pending = |call: &CallView| {
         is_open && call.ended_ms.is_none() && ["running", "waiting", "failing", "parked"].contains(&call.state)
     };

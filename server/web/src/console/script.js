@@ -34,38 +34,102 @@ function replace(part, next) {
   });
 }
 
-// A part with data-refresh="2" is replaced every two seconds, unless nobody sees it or somebody uses it.
-for (const part of document.querySelectorAll("[data-refresh]")) {
-  let shown = part;
-  const isUsed = () =>
-    (shown.contains(document.activeElement) && !document.activeElement.matches("[tabindex], [data-keep] > summary")) ||
-    shown.querySelector("input:checked") ||
-    !document.getSelection().isCollapsed;
-  const refresh = async () => {
-    if (isUsed() || document.hidden) return;
+// A hanging node never replies. After this time the page counts as stale, and the next request does not wait any longer.
+const OVERDUE_MS = 4000;
+// A slow reply is still used until then.
+const GIVE_UP_MS = 12000;
+const NO_ANSWER = "the node does not answer";
+
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const parse = (text) => new DOMParser().parseFromString(text, "text/html");
+
+// The line that tells since when the page has not changed, and why.
+const freshness = {
+  updatedAt: new Date(),
+  show(text, isStale) {
+    const line = document.querySelector(".freshness");
+    // A screen reader would repeat the same text.
+    if (line.textContent !== text) line.textContent = text;
+    document.body.classList.toggle("stale", isStale);
+  },
+  markFresh() {
+    this.updatedAt = new Date();
+    this.show("", false);
+  },
+  markPaused(why) {
+    this.show(`This page is paused since ${this.updatedAt.toLocaleTimeString()}, because ${why}.`, false);
+  },
+  markStale(why) {
+    this.show(`This page is not up to date since ${this.updatedAt.toLocaleTimeString()}: ${why}`, true);
+  },
+};
+
+// Loads `address()` again and again while `isWanted()`, and passes each good reply to `use`, with its text.
+async function poll({ address, everyMs, isWanted, use }) {
+  // Requests are numbered, because an overdue one may end after a later one.
+  let lastEnded = 0;
+  const load = async (number) => {
+    let response, text;
     try {
-      const response = await fetch(location.href);
-      if (response.redirected) return location.reload();
-      const page = new DOMParser().parseFromString(await response.text(), "text/html");
-      // Somebody may have begun to use it while the reply was on its way.
-      if (isUsed()) return;
+      response = await fetch(address(), { signal: AbortSignal.timeout(GIVE_UP_MS) });
+      text = await response.text();
+    } catch {
+      if (number > lastEnded) freshness.markStale(NO_ANSWER);
+      return;
+    }
+    if (number < lastEnded) return;
+    lastEnded = number;
+    // A token is needed, or another cluster has this address now.
+    if (response.redirected || response.status === 409) location.reload();
+    else if (response.ok) use(text, response);
+    else freshness.markStale(parse(text).querySelector("[role=alert]")?.textContent ?? NO_ANSWER);
+  };
+  for (let number = 1; ; number++) {
+    await sleep(everyMs);
+    if (document.hidden && isWanted()) {
+      freshness.markPaused("it was hidden");
+      await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+    }
+    if (!isWanted()) continue;
+    const isOverdue = await Promise.race([load(number), sleep(OVERDUE_MS).then(() => true)]);
+    if (isOverdue) freshness.markStale(NO_ANSWER);
+  }
+}
+
+// What a person would lose if the part were replaced now. Undefined if nothing.
+function findUse(part) {
+  const focused = document.activeElement;
+  const selection = document.getSelection();
+  if (part.querySelector("input:checked")) return "rows are selected";
+  if (!selection.isCollapsed && selection.containsNode(part, true)) return "text is selected";
+  if (part.contains(focused) && !focused.matches("[tabindex], [data-keep] > summary")) {
+    return "a link, button or field has the focus. Click beside it to continue";
+  }
+}
+
+// A part with data-refresh="2" is replaced every two seconds, unless nobody sees it or somebody uses it.
+const refreshed = () => document.querySelector("[data-refresh]");
+if (refreshed()) {
+  poll({
+    address: () => location.href,
+    everyMs: Number(refreshed().dataset.refresh) * 1000,
+    // Also while it is in use, to notice a node that stops answering.
+    isWanted: () => refreshed() !== null,
+    use(text) {
+      const shown = refreshed();
+      if (!shown) return;
+      const use = findUse(shown);
+      if (use) return freshness.markPaused(use);
+      const page = parse(text);
       const next = page.querySelector("[data-refresh]");
-      document.body.classList.toggle("stale", !next && !response.ok);
-      if (next) {
-        replace(shown, next);
-        shown = next;
-      } else if (response.ok) {
-        // The transaction has ended, so its page has no forms and no refresh any more.
-        replace(document.querySelector("main"), page.querySelector("main"));
-        clearInterval(timer);
-      }
+      if (next) replace(shown, next);
+      // The transaction has ended, so its page has no forms and no refresh any more.
+      else replace(document.querySelector("main"), page.querySelector("main"));
       const [menu, newMenu] = [document, page].map((each) => each.querySelector("nav"));
       if (menu && newMenu && !menu.contains(document.activeElement)) menu.replaceWith(newMenu);
-    } catch {
-      document.body.classList.add("stale");
-    }
-  };
-  const timer = setInterval(refresh, Number(part.dataset.refresh) * 1000);
+      freshness.markFresh();
+    },
+  });
 }
 
 // The live page asks for the rows after the last one that it has.
@@ -73,29 +137,27 @@ const live = document.querySelector("[data-live]");
 if (live) {
   const MAX_ROWS = 500;
   const pause = document.querySelector("[data-pause]");
+  const isPaused = () => pause.hasAttribute("data-paused");
   let after = live.dataset.after;
   pause.addEventListener("click", () => {
-    const isPaused = pause.toggleAttribute("data-paused");
-    pause.textContent = isPaused ? "Continue" : "Pause";
+    pause.toggleAttribute("data-paused");
+    pause.textContent = isPaused() ? "Continue" : "Pause";
+    if (isPaused()) freshness.markPaused("you have pressed Pause");
   });
-  const ask = async () => {
-    if (!document.hidden && !pause.hasAttribute("data-paused")) {
-      try {
-        const response = await fetch(`${live.dataset.live}&after=${after}`);
-        if (response.status === 409) return location.reload();
-        if (response.ok) {
-          after = response.headers.get("verdict-index");
-          live.insertAdjacentHTML("afterbegin", await response.text());
-          while (live.rows.length > MAX_ROWS) live.deleteRow(-1);
-        }
-        document.body.classList.toggle("stale", !response.ok);
-      } catch {
-        document.body.classList.add("stale");
-      }
-    }
-    setTimeout(ask, 1000);
-  };
-  ask();
+  poll({
+    address: () => `${live.dataset.live}&after=${after}`,
+    everyMs: 1000,
+    isWanted: () => !isPaused(),
+    use(text, response) {
+      // An overdue reply may have brought the same rows.
+      const isRepeat = new URL(response.url).searchParams.get("after") !== after;
+      if (isPaused() || isRepeat) return;
+      after = response.headers.get("verdict-index");
+      live.insertAdjacentHTML("afterbegin", text);
+      while (live.rows.length > MAX_ROWS) live.deleteRow(-1);
+      freshness.markFresh();
+    },
+  });
 }
 
 document.addEventListener("change", ({ target }) => {

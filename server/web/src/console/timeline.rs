@@ -10,14 +10,12 @@ use verdict_admin::views::{
 
 use super::layout::{now_ms, span, timestamp};
 
-const WIDTH: f64 = 800.0;
-const NAMES: f64 = 170.0;
+/// In pixels, as the line height of `.lanes`.
 const ROW: f64 = 24.0;
+/// Space for the outcome, as the padding of `.names`.
 const TOP: f64 = 30.0;
 /// Space for the times.
 const BOTTOM: f64 = 26.0;
-/// Space at the right end for a mark.
-const MARGIN: f64 = 14.0;
 
 #[allow(clippy::cast_precision_loss, reason = "spans are far below 2^52 ms")]
 pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Markup {
@@ -28,53 +26,56 @@ pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Marku
     let has_gap = events.iter().any(|event| matches!(event, EventView::Gap { .. })) && first.step != "BEGUN";
     let lanes = lanes(transaction, &steps);
     let waits = transaction.state != "ENDED" && lanes.iter().any(|lane| lane.settled.is_none());
-    let end = WIDTH - MARGIN;
     let length = if waits { now_ms().max(last.at_ms) } else { last.at_ms }.saturating_sub(first.at_ms);
-    let place = |at_ms: u64| NAMES + at_ms.saturating_sub(first.at_ms) as f64 / length.max(1) as f64 * (end - NAMES);
+    let percent = |at_ms: u64| at_ms.saturating_sub(first.at_ms) as f64 / length.max(1) as f64 * 100.0;
+    let place = |at_ms: u64| format!("{:.1}%", percent(at_ms));
     let foot = TOP + ROW * lanes.len() as f64;
     let decision = steps.iter().copied().find(|step| step.step == "DECIDED");
     let has_refusals = lanes.iter().any(|lane| lane.refused.is_some());
     let elections = steps.windows(2).filter(|pair| pair[0].term != pair[1].term);
-    let elections: Vec<f64> = elections.map(|pair| f64::midpoint(place(pair[0].at_ms), place(pair[1].at_ms))).collect();
+    let elections: Vec<_> = elections.map(|pair| place(pair[0].at_ms.midpoint(pair[1].at_ms))).collect();
     let title =
         |step: &TransitionView, what: &str| format!("{what}, {}, log index {}", timestamp(step.at_ms), step.index);
     html! {
-        figure.timeline tabindex="0" {
-            svg viewBox={ "0 0 " (WIDTH) " " (foot + BOTTOM) } role="img" aria-label="Time line of the transaction" {
-                @for after_ms in ticks(length) {
-                    @let x = place(first.at_ms + after_ms);
-                    line.tick x1=(x) y1=(TOP) x2=(x) y2=(foot + 6.0) {}
-                    text.time x=(x) y=(foot + 20.0) text-anchor=(if after_ms == 0 { "start" } else { "end" }) {
-                        (span(after_ms)) @if waits && after_ms == length { " (now)" }
-                    }
-                }
-                @for x in &elections {
-                    line.leader x1=(x) y1=(TOP) x2=(x) y2=(foot) { title { "a leader was elected" } }
-                }
-                @for (row, lane) in lanes.iter().enumerate() {
-                    @let y = TOP + ROW * row as f64 + ROW / 2.0;
-                    @let settled = lane.refused.or(lane.settled).or(decision.filter(|_| !waits)).unwrap_or(last);
-                    text x="0" y=(y + 4.0) { (lane.name) }
-                    line.lane x1=(place(lane.begun.at_ms)) y1=(y) x2=(place(settled.at_ms)) y2=(y) {}
-                    circle.begun cx=(place(lane.begun.at_ms)) cy=(y) r="4" { title { (title(lane.begun, "asked")) } }
-                    @if let Some(step) = lane.refused {
-                        @let reason = step.reason.as_ref().map_or(String::new(), |reason| format!(": {}", reason.text));
-                        circle.refused cx=(place(step.at_ms)) cy=(y) r="5" { title { (title(step, &format!("refused{reason}"))) } }
-                    } @else if let Some(step) = lane.settled {
-                        @let settlement = step.settlement.unwrap_or(step.step);
-                        circle class={ "settled " (settlement) } cx=(place(step.at_ms)) cy=(y) r="5" {
-                            title { (title(step, settlement)) }
+        figure.timeline {
+            // Without a view box, the texts keep their size on a narrow screen.
+            div.lanes {
+                div.names { @for lane in &lanes { div { (lane.name) } } }
+                svg height=(foot + BOTTOM) role="img" aria-label="Time line of the transaction" {
+                    @for after_ms in ticks(length) {
+                        @let x = place(first.at_ms + after_ms);
+                        line.tick x1=(x) y1=(TOP) x2=(x) y2=(foot + 6.0) {}
+                        text.time.middle[0 < after_ms && after_ms < length] x=(x) y=(foot + 20.0) text-anchor=(if after_ms == 0 { "start" } else { "end" }) {
+                            (span(after_ms)) @if waits && after_ms == length { " (now)" }
                         }
-                    } @else if waits {
-                        line.waits x1=(place(last.at_ms)) y1=(y) x2=(end) y2=(y) { title { "not settled yet" } }
                     }
-                }
-                @if let Some(decision) = decision {
-                    @let (x, outcome) = (place(decision.at_ms), decision.outcome.unwrap_or_default());
-                    g class={ "decision " (outcome) } {
-                        title { (title(decision, outcome)) }
-                        line x1=(x) y1="20" x2=(x) y2=(foot) {}
-                        text x=(x) y="14" text-anchor=(if x > WIDTH / 2.0 { "end" } else { "start" }) { (outcome) }
+                    @for x in &elections {
+                        line.leader x1=(x) y1=(TOP) x2=(x) y2=(foot) { title { "a leader was elected" } }
+                    }
+                    @for (row, lane) in lanes.iter().enumerate() {
+                        @let y = TOP + ROW * row as f64 + ROW / 2.0;
+                        @let settled = lane.refused.or(lane.settled).or(decision.filter(|_| !waits)).unwrap_or(last);
+                        line.lane x1=(place(lane.begun.at_ms)) y1=(y) x2=(place(settled.at_ms)) y2=(y) {}
+                        circle.begun cx=(place(lane.begun.at_ms)) cy=(y) r="4" { title { (title(lane.begun, "asked")) } }
+                        @if let Some(step) = lane.refused {
+                            @let reason = step.reason.as_ref().map_or(String::new(), |reason| format!(": {}", reason.text));
+                            circle.refused cx=(place(step.at_ms)) cy=(y) r="5" { title { (title(step, &format!("refused{reason}"))) } }
+                        } @else if let Some(step) = lane.settled {
+                            @let settlement = step.settlement.unwrap_or(step.step);
+                            circle class={ "settled " (settlement) } cx=(place(step.at_ms)) cy=(y) r="5" {
+                                title { (title(step, settlement)) }
+                            }
+                        } @else if waits {
+                            line.waits x1=(place(last.at_ms)) y1=(y) x2="100%" y2=(y) { title { "not settled yet" } }
+                        }
+                    }
+                    @if let Some(decision) = decision {
+                        @let (x, outcome) = (place(decision.at_ms), decision.outcome.unwrap_or_default());
+                        g class={ "decision " (outcome) } {
+                            title { (title(decision, outcome)) }
+                            line x1=(x) y1="20" x2=(x) y2=(foot) {}
+                            text x=(x) y="14" text-anchor=(if percent(decision.at_ms) > 50.0 { "end" } else { "start" }) { (outcome) }
+                        }
                     }
                 }
             }
@@ -185,7 +186,7 @@ mod tests {
         let picture = draw(&transaction, &events).into_string();
         assert_eq!(picture.matches("class=\"settled DONE\"").count(), 256);
         assert_eq!(picture.matches("class=\"decision COMMITTED\"").count(), 1);
-        assert!(picture.contains("viewBox=\"0 0 800 6200\""), "{}", &picture[..200]);
+        assert!(picture.contains("height=\"6200\""), "{}", &picture[..200]);
         assert!(draw(&transaction, &[]).into_string().contains("no time line"));
     }
 }

@@ -1,6 +1,6 @@
 //! Pages about transactions: the resources that they wait for, and a single one.
 
-use axum::extract::Path;
+use axum::{extract::Path, http::StatusCode};
 use maud::{Markup, html};
 use serde::Deserialize;
 use verdict_admin::views::{
@@ -25,6 +25,7 @@ use super::{
 };
 use crate::common::{
     operations::{find_xid, past_events},
+    problem::Problem,
     requests::parse_resource,
 };
 
@@ -72,13 +73,13 @@ pub(super) struct WaitingQuery {
 /// The transactions that wait for one resource.
 pub(super) async fn waiting(page: Page, Path(name): Path<String>, Query(asked): Query<WaitingQuery>) -> Html {
     let resource = parse_resource(name)?;
-    let table = list::waiting_for(&page, &resource).await?;
+    let waiting = list::waiting_for(&page, &resource).await?;
     let state = page.summary.resources.iter().find(|it| it.resource == resource.as_str());
     let body = html! {
         h1 { "Waiting for " (resource.as_str()) }
         @if let Some(error) = state.and_then(|state| state.error.as_ref()) { div.notice.warn { (errors::show("resource", error)) } }
-        @if let Some(table) = &table { (table) } @else { p.notice { "There are none." } }
-        @if page.summary.may_operate() && table.is_some() {
+        @if let Some(table) = &waiting.table { (table) } @else { p.notice { "There are none." } }
+        @if page.summary.may_operate() && waiting.has_any {
             @if asked.lost || state.is_some_and(|state| state.unsettled <= MAX_COUNTED) {
                 (super::resolve::settle_all_form(&page, &resource, asked.lost).await?)
             } @else {
@@ -101,7 +102,7 @@ pub(super) struct Done {
 }
 
 pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query<Done>) -> Html {
-    let xid = find_xid(&page.visitor.cluster, &xid).await?;
+    let xid = find_named(&page, &xid).await?;
     let status = page.visitor.cluster.get(xid).await?;
     let is_open = !matches!(status.state, State::Ended | State::Expired);
     let events =
@@ -123,7 +124,14 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
     let key = details.as_ref().and_then(|saga| saga.key.clone()).or_else(|| ended.as_ref()?.key.clone());
     let kind = if is_saga { "Saga" } else { "Transaction" };
     let title = format!("{kind} {}", key.as_ref().unwrap_or(&transaction.xid));
-    let open_saga = details.filter(|_| is_open && is_saga);
+    let signal_forms = match details.filter(|_| is_open && is_saga) {
+        Some(open) => saga::signal_forms(&page, &open).await?,
+        None => html! {},
+    };
+    let may_act = page.summary.may_operate() && is_open && transaction.state != "UNKNOWN";
+    // Only the history names the branch that has refused. A saga has its table of calls for that.
+    let kept_reason = ended.as_ref().filter(|_| !is_saga).and_then(|ended| ended.reason.as_ref());
+    let reason = transaction.reason.as_ref().map(|own| kept_reason.unwrap_or(own));
     let listed = if transaction.saga { listed_saga(&page.visitor.cluster, xid).await } else { None };
     let loss = describe_loss(&page.visitor.cluster, xid).await?;
     let is_overdue = listed.as_ref().is_some_and(|saga| saga.left_ms == Some(0));
@@ -135,7 +143,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
                 h1 { (kind) " " span.xid { (transaction.xid) } }
             }
             (state_line(&transaction, listed.as_ref(), is_open))
-            @if let Some(reason) = &transaction.reason { div.notice { (errors::show("reason", &reason_text(reason))) } }
+            @if let Some(reason) = reason { div.notice { (errors::show("reason", &reason_text(reason))) } }
             @if let Some(saga) = listed.as_ref().filter(|saga| !saga.error.is_empty()) {
                 div.notice.bad { "A step is failing: " (errors::show("saga", &saga.error)) }
             }
@@ -143,7 +151,8 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
             @if let Some(loss) = &loss { p.notice.bad { a href="/losses" { "Lost commit" } ": " (loss) "." } }
             (explain(transaction.state))
             @if let Some(ended) = &ended { (recorded(ended)) }
-            @if page.summary.may_operate() && is_open && transaction.state != "UNKNOWN" { (actions(&transaction)) }
+            (signal_forms)
+            @if may_act { (actions(&transaction)) }
             @if done.called && is_open { p.notice { "The participants that it waits for were called. The page shows their replies." } }
             @if calls.is_empty() {
                 @if transaction.state != "UNKNOWN" { (timeline::draw(&transaction, &events.events)) }
@@ -160,11 +169,26 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
                 p.notice { strong { (note.who) } ", " (ago(note.at_ms)) ": " (note.why) }
             }
             @if !steps.is_empty() { (steps_table(&steps, transaction.outcome, !is_open && calls.is_empty())) }
+            @if may_act && transaction.saga && transaction.outcome.is_none() { (saga::cancel_form(&transaction)) }
             p { "The same on the command line: " code { (if is_open { "verdict tx show " } else { "verdict tx watch " }) (transaction.xid) } }
         }
-        @if let Some(open) = &open_saga { (saga::signal_forms(&page, open).await?) }
     };
     Ok(show_within(TRANSACTIONS, &title, &page, &body))
+}
+
+/// `name` is an xid or a key.
+async fn find_named(page: &Page, name: &str) -> Result<Xid, Problem> {
+    let cluster = &page.visitor.cluster;
+    match find_xid(cluster, name).await {
+        Err(problem) if problem.status() == StatusCode::NOT_FOUND => history::find_by_key(cluster, name).await.ok_or_else(|| {
+            let text = format!(
+                "no transaction holds the key {name:?}, and the history has none with it. An aborted one gets there when \
+                 all its branches are settled"
+            );
+            Problem::new(StatusCode::NOT_FOUND, "NOT_FOUND", text)
+        }),
+        found => found,
+    }
 }
 
 /// Empty for a reader.
@@ -200,12 +224,6 @@ fn actions(transaction: &TransactionView) -> Markup {
         div.actions {
             form method="post" action={ (address) "/retry" } { button title="Call the participants that it waits for now" { "Retry" } }
             a.button href={ (address) "/resolve" } { "Resolve by hand" }
-            @if transaction.saga && transaction.outcome.is_none() {
-                form.cancel method="post" action={ (address) "/cancel" } {
-                    input name="reason" required maxlength="256" aria-label="Reason to cancel" placeholder="Reason to cancel" data-keep="cancel";
-                    button.danger title="Abort the saga, and undo its steps" { "Cancel" }
-                }
-            }
         }
     }
 }

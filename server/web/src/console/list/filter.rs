@@ -124,6 +124,9 @@ impl Filter {
             sagas: self.sagas,
             skips_reason_texts: false,
         };
+        if ended.since.zip(ended.until).is_some_and(|(since, until)| since > until) {
+            return Err(Problem::invalid("since: it is later than until, so nothing can match"));
+        }
         if is_open && ended.session.is_some() {
             return Err(Problem::invalid("session: only ended transactions can be searched by it"));
         }

@@ -4,21 +4,45 @@ mod filter;
 mod open;
 mod rows;
 
-use axum::http::Uri;
+use axum::{
+    http::{StatusCode, Uri},
+    response::{IntoResponse as _, Response},
+};
 use maud::{Markup, html};
 use verdict_admin::views::history::{self, PageView};
 use verdict_client::ResourceName;
 
 use self::{filter::Filter, open::OpenPage, rows::Row};
 use super::{
-    layout::{TRANSACTIONS, show as show_page, timestamp},
+    layout::{TRANSACTIONS, alert, show as show_page, timestamp},
     page::{Failure, Html, Page, Query},
     resolve::forget_all_form,
     saga_actions,
 };
 
-pub(super) async fn show(page: Page, uri: Uri, Query(filter): Query<Filter>) -> Html {
+pub(super) async fn show(page: Page, uri: Uri, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     let (filter, query) = filter.complete(&uri);
+    let (status, results) = match results(&page, &filter, &query).await {
+        Ok(results) => (StatusCode::OK, results),
+        // The form stays, so that a mistyped filter can be corrected.
+        Err(Failure(problem)) if problem.status() == StatusCode::BAD_REQUEST => {
+            (problem.status(), alert(&problem.detail))
+        }
+        Err(failure) => return Err(failure),
+    };
+    let body = html! {
+        div.heading {
+            h1 { (TRANSACTIONS) }
+            a href="/in-doubt" { "Waits by resource" }
+            a href="/live" { "Follow live" }
+        }
+        (filter.form())
+        (results)
+    };
+    Ok((status, show_page(TRANSACTIONS, &page, &body)).into_response())
+}
+
+async fn results(page: &Page, filter: &Filter, query: &str) -> Html {
     let search = filter.search()?;
     let cluster = &page.visitor.cluster;
     let may_operate = page.summary.may_operate();
@@ -36,7 +60,7 @@ pub(super) async fn show(page: Page, uri: Uri, Query(filter): Query<Filter>) -> 
         Some(wanted) => Some(cluster.history(wanted).await.map(history::view)),
         None => None,
     };
-    let OpenPage { mut rows, next, mut warning } = open;
+    let OpenPage { mut rows, next, mut warning, .. } = open;
     let ended = match ended {
         Some(Err(error)) if search.open.is_some() && warning.is_none() => {
             warning = Some(format!("Ended transactions are missing: {error}"));
@@ -64,34 +88,36 @@ pub(super) async fn show(page: Page, uri: Uri, Query(filter): Query<Filter>) -> 
             @if let Some(next) = &next { p { a href={ "/transactions?" (query) (next) } { "Next page" } } }
         }
     };
-    let body = html! {
-        div.heading {
-            h1 { (TRANSACTIONS) }
-            a href="/in-doubt" { "Waits by resource" }
-            a href="/live" { "Follow live" }
-        }
-        (filter.form())
+    Ok(html! {
         @if may_operate {
             form method="post" action={ "/sagas?" (query) } { (saga_actions::buttons()) (list) }
             @if is_heuristic && !filter.narrows_state() { (forget_all_form(last_decision)) }
         } @else {
             (list)
         }
-    };
-    Ok(show_page(TRANSACTIONS, &page, &body))
+    })
 }
 
-/// The first page of the transactions that wait for a resource. None if there are none.
-pub(super) async fn waiting_for(page: &Page, resource: &ResourceName) -> Result<Option<Markup>, Failure> {
-    let OpenPage { rows, next, .. } = open::find(&page.visitor.cluster, &open::Wanted::waiting_for(resource)).await?;
-    Ok((!rows.is_empty()).then(|| {
+/// The first page of the transactions that wait for a resource.
+pub(super) struct Waiting {
+    /// None if nothing waits for it now.
+    pub(super) table: Option<Markup>,
+    /// Also true for an undo whose turn has not come.
+    pub(super) has_any: bool,
+}
+
+pub(super) async fn waiting_for(page: &Page, resource: &ResourceName) -> Result<Waiting, Failure> {
+    let found = open::find(&page.visitor.cluster, &open::Wanted::waiting_for(resource)).await?;
+    let OpenPage { rows, next, has_later_undos, .. } = found;
+    let table = (!rows.is_empty() || next.is_some()).then(|| {
         html! {
             (rows::table(&rows, false))
             @if let Some(last) = next {
                 p { a href={ "/transactions?waits_for=" (resource.as_str()) "&after=" (last) } { "Next page" } }
             }
         }
-    }))
+    });
+    Ok(Waiting { has_any: table.is_some() || has_later_undos, table })
 }
 
 fn gaps(ended: &PageView) -> Markup {

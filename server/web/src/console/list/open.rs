@@ -4,7 +4,9 @@
 //! statuses of all transactions. This module merges them, and applies the remaining filters.
 
 use verdict_admin::views::{states::stage_name, transaction::view};
-use verdict_client::{CallError, ListQuery, LogTime, ResourceName, TransactionStatus, Verdict, Xid, wire::ToWire as _};
+use verdict_client::{
+    CallError, ErrorKind, ListQuery, LogTime, ResourceName, TransactionStatus, Verdict, Xid, wire::ToWire as _,
+};
 use verdict_proto::v1::{ListSagasRequest, ListedSaga, listed_saga::Stage};
 
 use super::rows::Row;
@@ -34,6 +36,8 @@ pub(super) struct OpenPage {
     pub(super) next: Option<Xid>,
     /// Why rows may be missing.
     pub(super) warning: Option<String>,
+    /// Whether a saga was left out because the turn of the resource in `waits_for` has not come.
+    pub(super) has_later_undos: bool,
 }
 
 /// All matches in one list, up to `next`.
@@ -41,6 +45,7 @@ pub(super) struct OpenPage {
 struct Found {
     rows: Vec<(Xid, Row)>,
     next: Option<Xid>,
+    has_later_undos: bool,
 }
 
 impl Wanted {
@@ -75,7 +80,7 @@ pub(super) async fn find(cluster: &Verdict, wanted: &Wanted) -> Result<OpenPage,
         Some(_) if wanted.matches_only_sagas() => Found::default(),
         sagas => find_statuses(cluster, wanted, sagas.as_ref()).await?,
     };
-    let Found { mut rows, next } = sagas.unwrap_or_default();
+    let Found { mut rows, next, .. } = sagas.unwrap_or_default();
     let limit = wanted.list.limit as usize;
     let mut next = next.into_iter().chain(others.next).min();
     rows.extend(others.rows);
@@ -86,7 +91,12 @@ pub(super) async fn find(cluster: &Verdict, wanted: &Wanted) -> Result<OpenPage,
         next = rows.last().map(|(xid, _)| *xid);
     }
     let warning = (next.is_some() && rows.len() < limit).then(|| UNFINISHED.to_owned());
-    Ok(OpenPage { rows: rows.into_iter().map(|(_, row)| row).collect(), next, warning })
+    Ok(OpenPage {
+        rows: rows.into_iter().map(|(_, row)| row).collect(),
+        next,
+        warning,
+        has_later_undos: others.has_later_undos,
+    })
 }
 
 async fn find_sagas(cluster: &Verdict, wanted: &Wanted) -> Result<Found, CallError> {
@@ -110,7 +120,7 @@ async fn find_sagas(cluster: &Verdict, wanted: &Wanted) -> Result<Found, CallErr
             rows.extend(wanted.matches(&row).then_some((xid, row)));
         }
         if !page.more || rows.len() >= wanted.list.limit as usize || searched >= SEARCHED {
-            return Ok(Found { rows, next: after.filter(|_| page.more) });
+            return Ok(Found { rows, next: after.filter(|_| page.more), has_later_undos: false });
         }
     }
 }
@@ -121,6 +131,7 @@ async fn find_statuses(cluster: &Verdict, wanted: &Wanted, sagas: Option<&Found>
     let mut rows = Vec::new();
     let mut searched = 0;
     let mut listed = Vec::new();
+    let mut has_later_undos = false;
     let only = Xid::parse(&wanted.text).ok();
     query.after = query.after.max(only.and_then(previous_xid));
     let is_candidate = |status: &TransactionStatus| {
@@ -134,6 +145,10 @@ async fn find_statuses(cluster: &Verdict, wanted: &Wanted, sagas: Option<&Found>
         (query.after, query.limit) = (page.transactions.last().map(|last| last.xid), 1_000);
         for status in page.transactions {
             if !is_candidate(&status) {
+                continue;
+            }
+            if wanted.list.waits_for.as_ref().is_some_and(|resource| waits_elsewhere(&status, resource)) {
+                has_later_undos = true;
                 continue;
             }
             let xid = status.xid;
@@ -153,9 +168,15 @@ async fn find_statuses(cluster: &Verdict, wanted: &Wanted, sagas: Option<&Found>
         let next = query.after.filter(|_| page.more && only.is_none());
         let is_past_sagas = sagas.is_some_and(|sagas| sagas.next.is_some() && sagas.next <= next);
         if next.is_none() || is_past_sagas || rows.len() >= wanted.list.limit as usize || searched >= SEARCHED {
-            return Ok(Found { rows, next });
+            return Ok(Found { rows, next, has_later_undos });
         }
     }
+}
+
+/// The cluster also lists a decided saga that will call the resource only after others.
+fn waits_elsewhere(status: &TransactionStatus, resource: &ResourceName) -> bool {
+    let mut steps = status.branches.iter().filter(|step| step.resource == *resource);
+    status.is_saga && !steps.any(|step| step.called || step.error_kind == ErrorKind::Parked)
 }
 
 fn find_listed(sagas: &[ListedSaga], xid: Xid) -> Option<&ListedSaga> {
