@@ -55,6 +55,9 @@ export class Cluster {
     this.#dev = spawn(VERDICT, ["dev", ...flags, ...more], { stdio: ["ignore", "pipe", "inherit"] });
     this.#dev.stdout.resume();
     this.console = `http://127.0.0.1:${port + 6}`;
+    this.firstNode = `127.0.0.1:${port}`;
+    // Unlike the first port of the console, this one does not turn to another node.
+    this.consoleOfNode2 = `http://127.0.0.1:${port + 7}`;
     await waitFor("the cluster is ready", () => fetch(`${this.console}/readyz`).then((reply) => reply.ok, () => false));
     return this;
   }
