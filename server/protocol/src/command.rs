@@ -289,7 +289,7 @@ pub enum Refusal {
         "{what} are limited to {limit}: raise the limit with `verdict cluster limits`, or that of a tenant with `verdict apply`"
     )]
     Limit { what: String, limit: u64 },
-    #[error("no such transaction: it never began in this cluster, or its first call has not arrived yet")]
+    #[error("no such transaction: this cluster has no record of it, as when its first call has not arrived yet")]
     UnknownTransaction,
     #[error("the transaction has no such branch")]
     UnknownBranch,

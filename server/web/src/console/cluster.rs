@@ -1,16 +1,14 @@
-//! Pages about the cluster: its nodes and limits, resources, settings, and who changed what.
+//! Pages about the cluster: its nodes and limits, resources and settings.
 
 use maud::html;
-use verdict_admin::views::audit::audit_view;
 use verdict_client::ErrorKind;
 
 use super::{
     errors,
-    layout::{ago, badge, link, nothing, number, show as show_page, span},
+    layout::{badge, link, nothing, number, show as show_page, span},
     overview::nodes,
-    page::{Html, Page, Query},
+    page::{Html, Page},
 };
-use crate::common::requests::Audit;
 
 pub(super) async fn show(page: Page) -> Html {
     let status = &page.summary.status;
@@ -103,34 +101,4 @@ pub(super) async fn settings(page: Page) -> Html {
         pre { (settings.toml) }
     };
     Ok(show_page("Settings", &page, &body))
-}
-
-pub(super) async fn audit(page: Page, Query(query): Query<Audit>) -> Html {
-    let list = page.visitor.cluster.audit(100, query.before).await?;
-    let records: Vec<_> = list.records.into_iter().map(audit_view).collect();
-    let body = html! {
-        h1 { "Audit" }
-        @if records.is_empty() { p.notice { "No operator or admin has done anything yet." } }
-        @if !records.is_empty() {
-            div.scroll tabindex="0" {
-                table {
-                    thead { tr { th { "When" } th { "Who" } th { "What" } th { "Why" } } }
-                    tbody {
-                        @for record in &records {
-                            tr {
-                                td { (ago(record.at_ms)) }
-                                td { (record.who) }
-                                td { (record.action) }
-                                td { (record.why) }
-                            }
-                        }
-                    }
-                }
-            }
-        }
-        @if let Some(last) = records.last().filter(|_| list.more) {
-            p { a href={ "/audit?before=" (last.index) } { "Next page" } }
-        }
-    };
-    Ok(show_page("Audit", &page, &body))
 }
