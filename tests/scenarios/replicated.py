@@ -334,6 +334,10 @@ class Mysql(MariaDb):
     settings = ("log-bin=log", "gtid-mode=OFF")
     client_program, dump_program = (f"{ROOT}/target/servers/mysql/bin/{it}" for it in ("mysql", "mysqldump"))
 
+    def prepared(self):
+        """It would send the names of branches as text, which they are not."""
+        return self.sql(self.primary, "XA RECOVER CONVERT XID")
+
     def grants(self):
         return [
             "GRANT XA_RECOVER_ADMIN, REPLICATION CLIENT ON *.* TO app",

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::entry_codec;
+use super::loans::Way;
 use super::options::Options;
 use super::running::Running;
 use super::snapshot_storage::{CurrentSnapshot, SnapshotStorage};
@@ -36,7 +37,7 @@ pub(crate) async fn serve_extent<M: StateMachine>(replica: &Running<M>, peer: No
     let committed = replica.confirm_leadership().await.ok();
     let snapshot = snapshots.current();
     if let Some((meta, sections)) = &snapshot {
-        snapshots.loans.lend(peer, meta, sections);
+        snapshots.loans.lend(peer, Way::Fetched, meta, sections);
     }
     let last = store.last().map(|last| last.index);
     FetchReply::Extent(Box::new(Extent { vote: store.vote(), committed, purged: store.purged(), last, snapshot }))

@@ -18,7 +18,14 @@ use crate::NodeId;
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Loans(Arc<Mutex<BTreeMap<NodeId, Loan>>>);
+pub(crate) struct Loans(Arc<Mutex<BTreeMap<NodeId, BTreeMap<Way, Loan>>>>);
+
+/// The leader also offers its snapshot to a peer that is fetching one. Each copy has its own loan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Way {
+    Sent,
+    Fetched,
+}
 
 #[derive(Debug)]
 struct Loan {
@@ -30,24 +37,32 @@ struct Loan {
 
 impl Loans {
     /// The peer begins to copy this snapshot.
-    pub(crate) fn lend(&self, peer: NodeId, meta: &SnapshotMeta, sections: &[SectionInfo]) {
+    pub(crate) fn lend(&self, peer: NodeId, way: Way, meta: &SnapshotMeta, sections: &[SectionInfo]) {
         let next = meta.last_log_id.map_or(0, |last| last.index + 1);
-        self.0.lock().insert(peer, Loan { sections: sections.to_vec(), next, used_at: Instant::now() });
+        let loan = Loan { sections: sections.to_vec(), next, used_at: Instant::now() };
+        self.0.lock().entry(peer).or_default().insert(way, loan);
     }
 
-    pub(crate) fn renew(&self, peer: NodeId) {
-        if let Some(loan) = self.0.lock().get_mut(&peer) {
+    pub(crate) fn renew(&self, peer: NodeId, way: Way) {
+        if let Some(loan) = self.0.lock().get_mut(&peer).and_then(|loans| loans.get_mut(&way)) {
             loan.used_at = Instant::now();
         }
     }
 
     /// The peer copies the log, and has come to this index.
     pub(crate) fn advance(&self, peer: NodeId, next: u64) {
-        if let Some(loan) = self.0.lock().get_mut(&peer) {
+        for loan in self.0.lock().get_mut(&peer).into_iter().flat_map(BTreeMap::values_mut) {
             (loan.next, loan.used_at) = (next, Instant::now());
         }
     }
 
+    pub(crate) fn cancel(&self, peer: NodeId, way: Way) {
+        if let Some(loans) = self.0.lock().get_mut(&peer) {
+            loans.remove(&way);
+        }
+    }
+
+    /// The peer has the whole log.
     pub(crate) fn end(&self, peer: NodeId) {
         self.0.lock().remove(&peer);
     }
@@ -63,7 +78,9 @@ impl Loans {
 
     fn read_each<T>(&self, read: impl Fn(&Loan) -> T) -> Vec<T> {
         let mut loans = self.0.lock();
-        loans.retain(|_, loan| loan.used_at.elapsed() < MAX_SILENCE);
-        loans.values().map(read).collect()
+        for of_peer in loans.values_mut() {
+            of_peer.retain(|_, loan| loan.used_at.elapsed() < MAX_SILENCE);
+        }
+        loans.values().flat_map(BTreeMap::values).map(read).collect()
     }
 }

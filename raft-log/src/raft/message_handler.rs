@@ -7,6 +7,7 @@ use openraft::raft::AppendEntriesRequest;
 use serde::Serialize;
 
 use super::lifecycle::Lifecycle;
+use super::loans::Way;
 use super::pieces::shelf::ShelfError;
 use super::replica::DynReplica as _;
 use super::running::Running;
@@ -67,7 +68,7 @@ async fn handle_fetch<M: StateMachine>(
         |error: WireError| MessageError::Malformed { from, kind: MessageKind::Fetch, why: error.to_string() };
     let (request, limit) = wire::decode_fetch(&body).map_err(malformed)?;
     admit(replica, from)?;
-    replica.snapshots.loans.renew(from);
+    replica.snapshots.loans.renew(from, Way::Fetched);
     if matches!(request, Fetch::Extent) {
         replica.peer_logs.record_lost(from);
     }

@@ -25,7 +25,9 @@ use tokio::time::Instant;
 
 use super::commit_notices;
 use super::hello::PeerLogs;
+use super::loans::Way;
 use super::log_storage::LogStorage;
+use super::pieces::MIN_PIECE;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
 use super::spare_followers::SpareFollowers;
 use super::state_machine::StateMachine;
@@ -151,6 +153,25 @@ impl<M: StateMachine> PeerClient<M> {
         select_ok(copies).await.map(|(reply, _)| reply)
     }
 
+    /// Raft lets an append run to its end. A long one of a former leader would take the link from its successor.
+    async fn send_append(&self, leadership: Vote, body: Bytes) -> Sent<Bytes> {
+        let is_small = body.len() <= MIN_PIECE;
+        let reply = self.call(MessageKind::Append, body, self.append_timeout);
+        if is_small {
+            return reply.await;
+        }
+        let deposed = async {
+            while self.shared.store.vote().is_none_or(|vote| vote.leader_id <= leadership.leader_id) {
+                tokio::time::sleep(MIN_APPEND_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            reply = reply => reply,
+            () = deposed => Err(RPCError::Unreachable(Unreachable::from_string("this node no longer leads"))),
+        }
+    }
+
     /// Call it before each message that resets a follower's election timer.
     fn check_silence(&self, leadership: Vote) -> Sent<()> {
         if self.shared.peer_logs.is_silenced(leadership) {
@@ -164,7 +185,7 @@ impl<M: StateMachine> PeerClient<M> {
         let mut within = FIRST_SNAPSHOT_TIMEOUT;
         for _ in 0..MAX_OFFERS {
             self.check_silence(offer.vote)?;
-            self.shared.snapshots.loans.renew(self.to);
+            self.shared.snapshots.loans.renew(self.to, Way::Sent);
             let sent = Instant::now();
             match self.request(MessageKind::OfferSnapshot, offer, within).await {
                 Ok(OfferReply::Done(vote)) => {
@@ -205,7 +226,7 @@ impl<M: StateMachine> PeerClient<M> {
             })?;
         let (mut offset, began) = (0, Instant::now());
         loop {
-            self.shared.snapshots.loans.renew(self.to);
+            self.shared.snapshots.loans.renew(self.to, Way::Sent);
             let end = (offset + self.shared.chunk_bytes).min(body.len());
             let chunk =
                 SectionChunk { vote, section: section.clone(), offset: offset as u64, bytes: body.slice(offset..end) };
@@ -261,7 +282,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         let sent = Instant::now();
         let end_of_log =
             request.entries.last().map(|entry| entry.log_id).filter(|id| Some(*id) == self.shared.store.last());
-        let reply = self.call(MessageKind::Append, body, self.append_timeout).await;
+        let reply = self.send_append(request.vote, body).await;
         let next = match &reply {
             Err(RPCError::Timeout(_)) => self.append_timeout * 2,
             Ok(_) => MIN_APPEND_TIMEOUT.max(sent.elapsed() * 4),
@@ -325,12 +346,12 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let offer = SnapshotOffer { vote, meta: snapshot.meta, sections: snapshot.snapshot.sections };
         let loans = &self.shared.snapshots.loans;
-        loans.lend(self.to, &offer.meta, &offer.sections);
+        loans.lend(self.to, Way::Sent, &offer.meta, &offer.sections);
         let mut cancel = std::pin::pin!(cancel);
         tokio::select! {
             biased;
             closed = &mut cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(&offer) => sent.map(SnapshotResponse::new).inspect_err(|_| loans.end(self.to)),
+            sent = self.send_snapshot(&offer) => sent.map(SnapshotResponse::new).inspect_err(|_| loans.cancel(self.to, Way::Sent)),
         }
     }
 

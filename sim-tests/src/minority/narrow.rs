@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use madsim::net::NetSim;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use verdict_raft_log::NodeId;
@@ -40,13 +41,8 @@ impl Weather {
         BOUND + self.line_time * SLOWDOWN
     }
 
-    /// The lag of a message is that of its sender plus that of its receiver.
-    fn narrow(self, world: &World, nodes: &[u64]) {
-        let lag = if nodes.len() > 1 { self.round_trip / 2 } else { self.round_trip };
-        for node in nodes {
-            world.network.lines.lock().insert(NodeId(*node), Line::new(self.bytes_a_second, self.loss));
-            world.network.lags.lock().insert(NodeId(*node), lag);
-        }
+    fn narrow(self, world: &World, node: u64) {
+        world.network.lines.lock().insert(NodeId(node), Line::new(self.bytes_a_second, self.loss));
     }
 }
 
@@ -58,7 +54,9 @@ pub(super) async fn a_large_entry_crosses_narrow_links(mut random: StdRng) {
     let mut weather = Weather::draw(&mut random, bytes);
     // Four followers share the leader's line.
     weather.bytes_a_second *= count / 2;
-    weather.narrow(&world, &Vec::from_iter(1..=count));
+    (1..=count).for_each(|node| weather.narrow(&world, node));
+    let one_way = weather.round_trip / 2;
+    NetSim::current().update_config(|it| it.send_latency = one_way..one_way + Duration::from_millis(5));
     let (leader, term) = (world.leader().await, world.term().await);
 
     let death = random.random_bool(0.2).then(|| weather.line_time.mul_f64(random.random()));
@@ -90,7 +88,8 @@ pub(super) async fn a_follower_catches_up_over_a_narrow_link(mut random: StdRng)
         world.commit_at(&["seats"]).await;
     }
     let weather = Weather::draw(&mut random, open * PAYLOAD_BYTES);
-    weather.narrow(&world, &[late]);
+    weather.narrow(&world, late);
+    world.network.lags.lock().insert(NodeId(late), weather.round_trip);
     if random.random_bool(0.3) {
         world.nodes[&late].lose_folder();
     }

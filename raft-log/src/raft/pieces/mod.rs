@@ -21,9 +21,11 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::RwLock;
+use tokio::time::{Instant, timeout};
 
-use self::pace::{MIN_PIECE, Pace};
+pub(super) use self::pace::MIN_PIECE;
+use self::pace::Pace;
 use super::options::Options;
 use super::wire::{self, Fetch, FetchReply, Label, Piece, PieceReply, WireError};
 use crate::{LinkError, MessageKind, NodeId, PeerLink};
@@ -39,6 +41,8 @@ pub(super) struct PiecewiseLink {
     first_pace: Pace,
     paces: Mutex<BTreeMap<Route, Pace>>,
     transfers: AtomicU64,
+    /// Each piece under way holds it for reading. An empty piece that measures the round trip needs it alone.
+    line: RwLock<()>,
 }
 
 /// The two directions of a link may differ in bandwidth.
@@ -68,7 +72,13 @@ impl PeerLink for PiecewiseLink {
 
 impl PiecewiseLink {
     pub(super) fn new(link: Arc<dyn PeerLink>, options: &Options) -> Self {
-        Self { link, first_pace: Pace::new(options), paces: Mutex::default(), transfers: AtomicU64::new(0) }
+        Self {
+            link,
+            first_pace: Pace::new(options),
+            paces: Mutex::default(),
+            transfers: AtomicU64::new(0),
+            line: RwLock::new(()),
+        }
     }
 
     fn pace<T>(&self, route: Route, work: impl FnOnce(&mut Pace) -> T) -> T {
@@ -99,14 +109,13 @@ impl PiecewiseLink {
             let piece = Piece::Put { label, offset: offset as u64, bytes: body.slice(offset..offset + length) };
             self.send_piece(to, piece, within)
         };
-        let began = Instant::now();
-        match put(0, 0, within).await {
+        match self.open(Route::To(to), put(0, 0, within)).await {
             // Release 0.1.5 takes only whole messages.
             Err(LinkError::Refused(_)) => return self.link.call(to, kind, body.clone(), within).await,
             reply => reply?.into_result()?,
         };
         let store = |offset, length, within| put(offset, length, within).map(|reply| reply?.into_result().map(drop));
-        self.transfer(Route::To(to), body.len(), began.elapsed(), store).await?;
+        self.transfer(Route::To(to), body.len(), store).await?;
 
         // A slow disk must not cost the whole transfer.
         let mut patience = Patience::new(within);
@@ -154,12 +163,20 @@ impl PiecewiseLink {
             }
             Ok(())
         };
-        let began = Instant::now();
-        get(0, 0, within).await?;
+        self.open(Route::From(peer), get(0, 0, within)).await?;
         let length = usize::try_from(label.length).map_err(|_| lost())?;
-        self.transfer(Route::From(peer), length, began.elapsed(), get).await?;
+        self.transfer(Route::From(peer), length, get).await?;
         let body = body.lock().split().freeze();
         if label.is_of(&body) { Ok(body) } else { Err(lost()) }
+    }
+
+    /// Times the empty piece that begins a transfer. Its peer may be gone, so other transfers do not wait for it.
+    async fn open<T>(&self, route: Route, empty: impl Future<Output = Result<T, LinkError>>) -> Result<T, LinkError> {
+        let (began, is_alone) = (Instant::now(), self.line.try_write().is_ok());
+        let reply = empty.await?;
+        let record = if is_alone { Pace::record_round_trip } else { Pace::record_crowded_round_trip };
+        self.pace(route, |pace| record(pace, began.elapsed()));
+        Ok(reply)
     }
 
     /// Moves `total` bytes with `move_piece`, which takes an offset, a length and a timeout.
@@ -167,14 +184,15 @@ impl PiecewiseLink {
         &self,
         route: Route,
         total: usize,
-        round_trip: Duration,
         move_piece: impl Fn(usize, usize, Duration) -> F,
     ) -> Result<(), LinkError> {
-        self.pace(route, |pace| pace.record_round_trip(round_trip));
         let (mut offset, mut patience) = (0, Patience::new(self.pace(route, |pace| pace.timeout())));
         while offset < total {
+            let shared = self.line.read().await;
             let (length, began) = (self.pace(route, Pace::piece_bytes).min(total - offset), Instant::now());
-            match move_piece(offset, length, patience.timeout).await {
+            let moved = move_piece(offset, length, patience.timeout).await;
+            drop(shared);
+            match moved {
                 Err(LinkError::TimedOut) => {
                     self.pace(route, |pace| pace.record_timeout(length));
                     patience.record_timeout()?;
@@ -185,9 +203,11 @@ impl PiecewiseLink {
             let took = began.elapsed();
             offset += length;
             // A busy machine delays a piece of any size. Smaller pieces would then only be more of them.
-            if self.pace(route, |pace| pace.is_slow(took)) {
+            if self.pace(route, |pace| pace.is_slow(took))
+                && let Ok(_alone) = timeout(took, self.line.write()).await
+            {
                 let began = Instant::now();
-                if move_piece(offset, 0, took * 2).await.is_ok() {
+                if move_piece(offset, 0, took).await.is_ok() {
                     self.pace(route, |pace| pace.record_round_trip(began.elapsed()));
                 }
             }

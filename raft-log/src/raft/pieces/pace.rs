@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use crate::Options;
 
 /// A smaller message always goes whole.
-pub(super) const MIN_PIECE: usize = 2 << 10;
+pub(crate) const MIN_PIECE: usize = 2 << 10;
 /// For a link that was not measured lately.
-const FIRST_PIECE: usize = 32 << 10;
+const FIRST_PIECE: usize = 8 << 10;
 /// The usual largest append goes whole.
 const MAX_PIECE: usize = 1_280 << 10;
 /// One measurement changes the size at most by this factor.
@@ -27,8 +27,10 @@ pub(super) struct Pace {
     max_round_trip: Duration,
     bytes: usize,
     measured_at: Instant,
-    /// Of an empty piece.
+    /// Of the last empty piece.
     round_trip: Duration,
+    /// The shortest one, of the measurements that count.
+    best_round_trip: Duration,
     /// Of a large message whose bytes have arrived already: a round trip and the receiver's disk.
     handling: Duration,
 }
@@ -41,6 +43,7 @@ impl Pace {
             bytes: FIRST_PIECE,
             measured_at: Instant::now(),
             round_trip: Duration::ZERO,
+            best_round_trip: options.election_max,
             handling: Duration::ZERO,
         }
     }
@@ -48,6 +51,7 @@ impl Pace {
     pub(super) fn piece_bytes(&mut self) -> usize {
         if self.measured_at.elapsed() > VALID_FOR {
             self.bytes = self.bytes.min(FIRST_PIECE);
+            (self.best_round_trip, self.measured_at) = (self.max_round_trip, Instant::now());
         }
         self.bytes
     }
@@ -64,18 +68,33 @@ impl Pace {
     /// One stall must not make huge pieces look fast.
     pub(super) fn record_round_trip(&mut self, took: Duration) {
         self.round_trip = took.min(self.max_round_trip);
+        self.best_round_trip = self.best_round_trip.min(took);
+    }
+
+    /// The empty piece may have waited behind the pieces for other peers.
+    pub(super) fn record_crowded_round_trip(&mut self, took: Duration) {
+        self.record_round_trip(took.min(self.best_round_trip));
     }
 
     pub(super) fn record_handling(&mut self, took: Duration) {
         self.handling = took.min(self.max_round_trip);
     }
 
+    /// Transfers that share a line lengthen each other's round trips, and would grow without end. So only the best round
+    /// trip lets a piece grow.
     pub(super) fn record_piece(&mut self, length: usize, took: Duration) {
-        let on_link = took.saturating_sub(self.round_trip).clamp(self.aim / MAX_STEP, self.aim * MAX_STEP);
-        let fitting = length as u128 * self.aim.as_nanos() / on_link.as_nanos();
-        let fitting = usize::try_from(fitting).unwrap_or(MAX_PIECE);
-        // The last piece of a message is short, and says nothing against longer ones.
-        self.set(if on_link > self.aim { fitting } else { fitting.max(self.bytes) });
+        if took > self.round_trip + self.aim {
+            self.set(self.fitting(length, took - self.round_trip));
+        } else {
+            // The last piece of a message is short, and says nothing against longer ones.
+            self.set(self.fitting(length, took.saturating_sub(self.best_round_trip)).max(self.bytes));
+        }
+    }
+
+    /// The size that meets the aim, if `length` bytes have taken this long on the link.
+    fn fitting(&self, length: usize, on_link: Duration) -> usize {
+        let on_link = on_link.clamp(self.aim / MAX_STEP, self.aim * MAX_STEP);
+        usize::try_from(length as u128 * self.aim.as_nanos() / on_link.as_nanos()).unwrap_or(MAX_PIECE)
     }
 
     /// A whole message also waits for the disk. If it is slow, the next one goes in pieces, which measure the link alone.

@@ -124,6 +124,8 @@ struct GroupState {
     /// Since this node's start. Those that were dropped count as answered.
     proposals_made: u64,
     proposals_answered: u64,
+    /// For each transaction with a large request on its way into the log: `proposals_made` after that request.
+    large_requests: BTreeMap<Xid, u64>,
     pause: Option<pause::Pause>,
     /// Of the proposals that are not applied yet.
     congestion: Congestion,
@@ -162,6 +164,7 @@ impl Group {
             proposals: Vec::new(),
             proposals_made: 0,
             proposals_answered: 0,
+            large_requests: BTreeMap::new(),
             pause: None,
             congestion: Congestion::default(),
             settlements: BTreeMap::new(),

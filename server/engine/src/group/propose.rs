@@ -21,7 +21,7 @@ const MAX_IN_FLIGHT: usize = 2;
 const ENTRY_BYTES: usize = 1 << 20;
 /// After this time an entry's proposals count as interrupted. Without a majority the entry would wait for ever.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same while a majority answers heartbeats. Its disks are slow then, and repeated proposals would keep them busy.
+/// The same while a majority answers heartbeats. Its disks or links are slow then, and repeated proposals would keep them busy.
 const SLOW_DISKS_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long settlements wait for other commands to share an entry with.
 const MAX_SETTLEMENT_DELAY: Duration = Duration::from_millis(100);

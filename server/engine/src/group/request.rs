@@ -1,11 +1,18 @@
 //! A call gives its request to the coordinator and waits for the reply.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
 use verdict_protocol::{CallToken, Event, Remark, Reply, Request, ResourceName, State, TenantName, Xid, bytes_beside};
 
 use super::{Group, GroupState};
+
+/// A repeat of a request with more payload waits until the first one is in the log.
+const LARGE_BYTES: usize = 16 << 10;
+const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Why a request is not taken now.
 #[derive(Debug)]
@@ -56,6 +63,11 @@ impl Group {
             | Request::Rollback { xid, .. } => Some(*xid),
             _ => None,
         };
+        let large = Payloads::of(&request).filter(|payloads| payloads.bytes > LARGE_BYTES).map(|payloads| payloads.xid);
+        // Over a narrow link, a client repeats its call before the entry has arrived. Each copy would block the log again.
+        while large.is_some_and(|xid| self.lock().has_large_request(xid)) {
+            sleep(LOOK_EVERY).await;
+        }
         let (sender, receiver) = oneshot::channel();
         let token = {
             let mut state = self.lock();
@@ -81,6 +93,9 @@ impl Group {
             self.handle_events(state, [Event::Request { token, request }]);
             token
         };
+        if let Some(xid) = large {
+            self.lock().record_large_request(xid);
+        }
         let _waiting = WaitingRequest { group: self, token, xid };
         // The sender is dropped without a reply only when the node stops.
         Ok(receiver.await.unwrap_or(Reply::Interrupted))
@@ -110,7 +125,41 @@ impl Group {
     }
 }
 
+/// What a request would add to the log.
+struct Payloads<'a> {
+    xid: Xid,
+    tenant: Option<&'a TenantName>,
+    bytes: usize,
+}
+
+impl<'a> Payloads<'a> {
+    fn of(request: &'a Request) -> Option<Self> {
+        let (xid, tenant, bytes) = match request {
+            Request::Enlist { xid, branches, tenant, .. } => {
+                (xid, tenant, branches.iter().map(|branch| branch.payload.len()).sum())
+            }
+            Request::Commit { xid, branches, tenant, .. } => {
+                (xid, tenant, branches.iter().map(|listed| listed.branch.payload.len()).sum())
+            }
+            Request::Submit { xid, plan, tenant, .. } => {
+                (xid, tenant, plan.steps.iter().map(|step| step.branch.payload.len()).sum())
+            }
+            _ => return None,
+        };
+        Some(Self { xid: *xid, tenant: tenant.as_ref(), bytes })
+    }
+}
+
 impl GroupState {
+    fn has_large_request(&self, xid: Xid) -> bool {
+        self.large_requests.get(&xid).is_some_and(|proposals| self.proposals_answered < *proposals)
+    }
+
+    fn record_large_request(&mut self, xid: Xid) {
+        self.large_requests.insert(xid, self.proposals_made);
+        self.large_requests.retain(|_, proposals| self.proposals_answered < *proposals);
+    }
+
     /// Whether it would begin a transaction. A repeat does not.
     fn is_new_work(&self, request: &Request) -> bool {
         let (xid, key) = match request {
@@ -139,22 +188,15 @@ impl GroupState {
     /// Refuses a new transaction whose payloads would take the open ones above their limit. Branches that the client has
     /// prepared hold locks, so their payloads always have room.
     fn check_room(&self, request: &Request) -> Result<(), Busy> {
-        let (xid, tenant, bytes): (_, _, usize) = match request {
-            Request::Enlist { xid, branches, tenant, .. } => {
-                (xid, tenant, branches.iter().map(|branch| branch.payload.len()).sum())
-            }
-            Request::Commit { xid, branches, tenant, .. } if branches.iter().all(|listed| listed.vote.is_none()) => {
-                (xid, tenant, branches.iter().map(|listed| listed.branch.payload.len()).sum())
-            }
-            Request::Submit { xid, plan, tenant, .. } => {
-                (xid, tenant, plan.steps.iter().map(|step| step.branch.payload.len()).sum())
-            }
+        match request {
+            Request::Commit { branches, .. } if branches.iter().any(|listed| listed.vote.is_some()) => return Ok(()),
             Request::Vote { branch, output, .. } => {
                 return self.check_result(branch.xid, output.result.len()).map_err(Busy::Result);
             }
-            _ => return Ok(()),
-        };
-        let is_full = bytes > 0 && !self.has_room(*xid, tenant.as_ref(), bytes, self.max_open_bytes);
+            _ => {}
+        }
+        let Some(Payloads { xid, tenant, bytes }) = Payloads::of(request) else { return Ok(()) };
+        let is_full = bytes > 0 && !self.has_room(xid, tenant, bytes, self.max_open_bytes);
         if is_full && self.is_new_work(request) {
             return Err(Busy::Bytes(self.max_open_bytes));
         }

@@ -124,9 +124,8 @@ pub(super) fn ago(at_ms: u64) -> Markup {
 pub(super) fn badge(text: &str) -> Markup {
     let kind = match text {
         "COMMITTED" | "up" | "leader" | "done" | "DONE" => "good",
-        "ABORTED" | "down" | "cut off" | "not serving" | "refused" | "given up" | "parked" | "unknown" | "needs an operator" => {
-            "bad"
-        }
+        "ABORTED" | "down" | "cut off" | "not serving" | "refused" | "given up" | "parked" | "unknown"
+        | "needs an operator" => "bad",
         text if text.starts_with("HEURISTIC") || text.starts_with("may ") => "bad",
         "behind" | "failing" | "no relay" | "undoing" | "to undo" | "unconfirmed" | "DELEGATED" => "warn",
         _ => "plain",
