@@ -120,6 +120,7 @@ pub struct Sweep {
     prepared: BTreeMap<BranchId, TrackedBranch>,
     /// Why the manager could not list its branches the last time.
     error: Option<String>,
+    listed: Vec<BranchId>,
 }
 
 #[derive(Debug)]
@@ -150,7 +151,7 @@ impl Sweep {
         options: InquiryOptions,
         limit: usize,
     ) -> Self {
-        Self { resource, manager, options, limit, prepared: BTreeMap::new(), error: None }
+        Self { resource, manager, options, limit, prepared: BTreeMap::new(), error: None, listed: Vec::new() }
     }
 
     /// Lists the prepared branches once, and settles those that are due. Returns false if the cluster was unreachable.
@@ -179,6 +180,13 @@ impl Sweep {
         self.prepared.iter().map(|(branch, prepared)| (*branch, prepared.first_seen))
     }
 
+    /// The branches of the last list, in their order. Some may have been settled since.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listed(&self) -> &[BranchId] {
+        &self.listed
+    }
+
     /// Updates the known branches with those that the manager listed. If it failed to list them, they stay as they are.
     fn update(&mut self, listed: Result<Vec<BranchId>, NotAnswered>) {
         let resource = &self.resource;
@@ -199,6 +207,7 @@ impl Sweep {
             tracing::info!(%resource, prepared = listed.len(), "listed prepared branches again");
         }
         self.prepared.retain(|branch, _| listed.contains(branch));
+        self.listed = listed.iter().copied().collect();
         let now = Instant::now();
         for branch in listed {
             self.prepared.entry(branch).or_insert_with(|| TrackedBranch {

@@ -207,5 +207,6 @@ pub(super) async fn a_restore_brings_back_branches(mut random: StdRng) {
         world.confirm().await;
         sleep(SECOND * 5).await;
     }
-    assert_eq!((world.halves(), world.awaited_identity().await), (BTreeSet::new(), None));
+    let losses = world.losses().await;
+    assert_eq!((world.halves(), world.awaited_identity().await), (BTreeSet::new(), None), "{timeline:?}: {losses:?}");
 }

@@ -68,6 +68,8 @@ pub struct CommittedBranch {
     pub ended_at: Option<LogTime>,
     /// A time that the database's marker had reached before the decision.
     pub marker_before: Option<LogTime>,
+    /// Whether it was prepared when the present server was found.
+    pub was_carried: bool,
 }
 
 /// Whether a missing marker may be created. That would get in the way of a dump that is being loaded.

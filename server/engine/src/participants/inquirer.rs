@@ -18,7 +18,7 @@ use verdict_protocol::{
 };
 use verdict_raft_log::Replica;
 
-use super::agents::{must_wait, recall};
+use super::agents::{is_unrecorded, must_wait, recall};
 use crate::{History, group::Group, millis};
 
 /// When a branch without an outcome is looked up again.
@@ -113,6 +113,11 @@ impl LocalInquirer {
                 && ledger.instruction(branch) == protocol::Instruction::RollbackUnlisted
         };
         let history = self.history.as_deref().filter(|_| self.group.read(is_forgotten))?;
+        // Once the branch has ended, only the record of the new server shows that the copy has had it.
+        let found = self.database.as_ref().and_then(|database| database.failovers()?.last_mark());
+        if self.group.read(|ledger, _| is_unrecorded(ledger, &self.resource, found.as_ref())) {
+            return None;
+        }
         if let Some(known) = self.recalled.lock().get(&branch) {
             return *known;
         }

@@ -308,6 +308,9 @@ impl Fork {
         if origin.is_none() && branch.timing == Timing::After {
             return None;
         }
+        // It may have been committed since it was found. Neither the log nor the marker of an older copy shows that.
+        let is_prepared = trace.is_prepared || branch.was_carried && trace.status == XaOutcome::Committed;
+        let trace = Trace { is_prepared, ..trace };
         let by_log = match origin {
             Some(origin) if !self.is_load() => self.judge(origin, branch.timing, trace)?,
             _ if trace.is_prepared => Survival::Kept,

@@ -37,7 +37,7 @@ pub(super) use self::sweeps::new_sweep;
 pub(crate) use self::{
     checks::{Checked, FOREIGN_BRANCHES},
     deadlocks::waits,
-    failovers::{must_wait, recall},
+    failovers::{is_unrecorded, must_wait, recall},
     results::{SweepResult, SweepResults},
 };
 use super::{dispatcher::PROBE_TIMEOUT, inquirer::LocalInquirer};

@@ -73,7 +73,7 @@ pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>, r
                 trust.record_identity().await;
                 let mark = agent.database().failovers().and_then(|failovers| failovers.last_mark());
                 if let Some((mark, identity)) = mark.zip(agent.found_identities().into_iter().next()) {
-                    let prepared = sweep.held().map(|(branch, _)| branch).collect();
+                    let prepared = sweep.listed().to_vec();
                     database.sights.add(Sight { sighting: Sighting { identity, mark, at: began_at }, prepared });
                 }
             }

@@ -175,6 +175,7 @@ fn examine(fork: &Fork, number: u64, timing: Timing) -> Option<Survival> {
         decided_at: marked_at.plus(10),
         ended_at: Some(marked_at.plus(20)),
         marker_before: Some(marked_at),
+        was_carried: false,
     };
     fork.examine(&branch, Some(voted(number)), COMMITTED)
 }

@@ -21,10 +21,10 @@ use tracing::{error, info, warn};
 use verdict_participant::xa::failovers::Failovers;
 use verdict_protocol::{
     BranchId, ClusterId, Command, KnownIdentity, KnownServer, Ledger, LogTime, LossRecord, ServerChange, ServerRecord,
-    Sighting, State, Survival, Tenure, UnclearPeriod, Xid, known_identity, known_server, losses,
+    Sighting, Survival, Tenure, UnclearPeriod, Xid, known_identity, known_server, losses,
 };
 
-pub(crate) use self::precautions::{must_wait, recall};
+pub(crate) use self::precautions::{is_unrecorded, must_wait, recall};
 use self::{
     marking::Marking,
     review::{Findings, Review},
@@ -174,9 +174,8 @@ impl Follower<'_> {
     }
 
     async fn record_change(&mut self, cluster: ClusterId, known: &KnownServer, identity: &KnownIdentity, sight: Sight) {
-        let Sight { sighting, mut prepared } = sight;
+        let Sight { sighting, prepared } = sight;
         let (name, left) = (sighting.mark.name.clone(), &known.present.last.mark);
-        self.inquirer.group.read(|ledger, _| prepared.retain(|it| ledger.status(it.xid).state == State::Unknown));
         // The commits of a server that was never reviewed against its predecessor are reviewed with the next one.
         let unreviewed = known.change.as_ref().filter(|change| change.reviewed_at.is_none());
         let change = ServerChange {

@@ -16,7 +16,7 @@ pub(crate) fn must_wait(
     branch: BranchId,
 ) -> bool {
     let Some(server) = known_server(ledger, resource) else { return false };
-    let is_unrecorded = found.is_some_and(|found| !found.is_same_server(&server.present.last.mark));
+    let is_unrecorded = is_unrecorded(ledger, resource, found);
     let is_unreviewed = server.change.as_ref().is_some_and(|change| change.reviewed_at.is_none());
     if !is_unrecorded && !is_unreviewed && !known_identity(ledger, resource).is_some_and(|known| known.is_doubted) {
         return false;
@@ -29,6 +29,12 @@ pub(crate) fn must_wait(
         }
         State::Active | State::Voting | State::Delegated | State::Decided | State::Ended => false,
     }
+}
+
+/// Whether `found` is another server than the one in the ledger.
+pub(crate) fn is_unrecorded(ledger: &Ledger, resource: &ResourceName, found: Option<&ServerMark>) -> bool {
+    let known = known_server(ledger, resource);
+    found.zip(known).is_some_and(|(found, known)| !found.is_same_server(&known.present.last.mark))
 }
 
 /// How a branch of an expired transaction has to end, if the history still has that transaction.

@@ -265,6 +265,11 @@ impl<'a> Review<'a> {
             decided_at: commit.decided_at,
             ended_at: commit.ended_at,
             marker_before: branch.marker_before,
+            was_carried: self
+                .change
+                .carried
+                .binary_search(&BranchId { xid: commit.xid, number: branch.number })
+                .is_ok(),
         };
         own.map(asked).collect()
     }
@@ -358,6 +363,7 @@ impl<'a> Review<'a> {
                     decided_at: commit.decided_at,
                     ended_at: None,
                     marker_before: None,
+                    was_carried: false,
                 };
                 missing.map(|(number, ..)| branch(*number)).collect::<Vec<_>>()
             };
