@@ -101,6 +101,21 @@ groups:
         for: 1m
         annotations:
           summary: "A node does not answer. If another one is lost as well, nothing commits."
+      - alert: VerdictNodeNotServing
+        expr: "verdict_serving == 0"
+        for: 1m
+        annotations:
+          summary: "A node runs, but takes no part. Do not stop another one. `verdict doctor` shows the reason."
+      - alert: VerdictNodeLate
+        expr: "max by (follower) (verdict_follower_late_seconds) > 0"
+        for: 1m
+        annotations:
+          summary: "Node {{ $labels.follower }} stores the leader's entries late or not at all. Do not stop another one."
+      - alert: VerdictHistoryStopped
+        expr: "verdict_history_stopped > 0"
+        for: 1m
+        annotations:
+          summary: "A node cannot write its history of ended transactions. `verdict doctor` shows the reason."
       - alert: VerdictDiskHangs
         expr: "verdict_disk_wait_seconds > 2.5"
         for: 0m

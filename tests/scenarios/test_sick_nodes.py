@@ -81,7 +81,7 @@ class SickNodes(unittest.TestCase):
             wait_for("doctor names it", lambda: f"node {number} at {self.sick.address} is" in self.problems(), LIMIT)
             wait_for("it is not ready", lambda: "\nverdict_serving 0" in self.sick.get("/metrics")[1], LIMIT)
             self.assertIn(f"must be able to connect to {self.sick.address}", self.node(self.sick)["problem"])
-            self.assertIn(f'verdict_follower_late_seconds{{follower="{number}"}}', self.leader.get("/metrics")[1])
+            self.assertRegex(self.leader.get("/metrics")[1], f'follower_late_seconds{{follower="{number}"}} [1-9]')
             self.assertIn(f"lost connection to node {number}", self.leader.log.read_text())
             self.assertRegex(self.can_stop(self.other), "^no: ")
             self.assertEqual(self.can_stop(self.sick), "yes")

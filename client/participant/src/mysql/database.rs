@@ -221,7 +221,8 @@ impl Database {
         let (mut connection, table) = self.working_connection().await?;
         let mut found = self.read_identity(&mut connection).await?;
         if found.needs_table {
-            table.create(&mut connection).await.map_err(|error| unavailable("verdict_branches is missing", error))?;
+            let created = table.create_unless_empty(&mut connection).await;
+            created.map_err(|error| unavailable("verdict_branches is missing", error))?;
             found = self.read_identity(&mut connection).await?;
         }
         Ok((connection, found))

@@ -16,7 +16,7 @@ pub struct NodeStats {
     /// Whether this node can serve clients, itself or through the leader.
     pub is_serving: bool,
     pub has_stopped_history: bool,
-    /// By node, if this one leads: for how long a follower has been silent or has lacked an entry, if it is late.
+    /// By node, if this one leads: for how long a follower has been silent or has lacked an entry. Zero unless it is late.
     pub late_nodes: BTreeMap<u64, Duration>,
     pub applied_index: u64,
     pub open: u64,
@@ -62,8 +62,9 @@ impl Services {
         let limits = self.limits_in_use();
         let is_serving = self.0.not_serving().is_none();
         let has_stopped_history = self.0.history.as_ref().is_some_and(|history| history.problem().is_some());
-        let late_nodes =
-            self.0.late_nodes().into_iter().map(|it| (it.node, Duration::from_millis(it.late_ms))).collect();
+        let mut late_nodes: BTreeMap<_, _> =
+            self.0.peers.nodes().filter(|_| leads).map(|node| (node.0, Duration::ZERO)).collect();
+        late_nodes.extend(self.0.late_nodes().into_iter().map(|it| (it.node, Duration::from_millis(it.late_ms))));
         group.read(|ledger, _| {
             let in_doubt = ledger.in_doubt_count();
             let oldest = || ledger.open().find(|(_, open)| open.is_in_doubt()).map(|(_, open)| wire::age_ms(open, now));

@@ -93,7 +93,7 @@ pub const METRICS: &[Metric] = &[
     gauge("leads", &[], "1 if this node is the leader"),
     gauge("has_leader", &[], "1 if this node knows a leader"),
     gauge("serving", &[], "1 if this node can serve clients, itself or through the leader"),
-    gauge("follower_late_seconds", &["follower"], "How long a follower is silent or lacks an entry, from two seconds"),
+    gauge("follower_late_seconds", &["follower"], "How long a follower is silent or lacks an entry; 0 below 2 s"),
     gauge("history_stopped", &[], "1 while this node cannot write its history of ended transactions"),
     counter("leader_changes", &[], "How often this node has followed or become a new leader"),
     gauge("cluster_version", &[], "Cluster version in force, as far as this node has applied the log"),

@@ -21,6 +21,7 @@ pub(crate) const SCHEMA: &str = include_str!("../../mysql/verdict_branches.sql")
 
 /// How long a row is kept after its transaction's birth and after it was written, by the database's clock.
 pub(crate) const KEEP_FOR: Duration = Duration::from_secs(6 * 3600);
+const QUIET_FOR: Duration = Duration::from_millis(250);
 /// Milliseconds since the epoch. Not `NOW()`: local time repeats an hour when daylight saving time ends.
 pub(crate) const NOW_MS: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(3)) DIV 1000";
 
@@ -83,16 +84,27 @@ impl EvidenceTable {
         }
     }
 
+    async fn exists<C: MysqlConnection>(&self, connection: &mut C) -> Result<bool, C::Error> {
+        or_missing(connection.run(&format!("SELECT 1 FROM {} LIMIT 0", self.0)).await.map(|()| true))
+    }
+
     /// Migration tools refuse a new database that has a table. Returns whether the table exists.
     pub(crate) async fn create_unless_empty<C: MysqlConnection>(&self, connection: &mut C) -> Result<bool, C::Error> {
-        if or_missing(connection.run(&format!("SELECT 1 FROM {} LIMIT 0", self.0)).await.map(|()| true))? {
+        if self.exists(connection).await? {
             return Ok(true);
         }
         let database = hex::encode(connection.database().unwrap_or_default());
-        let any_table =
-            format!("SELECT 1 FROM information_schema.TABLES WHERE TABLE_SCHEMA = _utf8mb4 X'{database}' LIMIT 1");
-        if connection.rows(&any_table).await?.is_empty() {
+        let count =
+            format!("SELECT COUNT(*) FROM information_schema.TABLES WHERE TABLE_SCHEMA = _utf8mb4 X'{database}'");
+        let before: Option<[u64; 1]> = numbers(&connection.rows(&count).await?);
+        if before == Some([0]) {
             return Ok(false);
+        }
+        // A dump drops this table and then creates it, which fails if it was created in between. So it is created only
+        // while no other table comes or goes.
+        tokio::time::sleep(QUIET_FOR).await;
+        if numbers(&connection.rows(&count).await?) != before {
+            return self.exists(connection).await;
         }
         self.create(connection).await.map(|()| true)
     }
