@@ -57,6 +57,7 @@ MAY_START_NODES = (
     "sdk/python/tests/test_first_examples.py",
     "tests/console/cluster.js",
     "tests/scenarios/test_passwords.py",
+    "server/tests/suite/api/oversized_settings.rs",
     *(f"server/tests/suite/cli/{name}.rs" for name in ("basics", "config", "dev")),
     *(f"server/tests/suite/cluster/{name}.rs" for name in ("backup/mod", "settings", "tls")),
     # It runs the three nodes of `verdict init` with TLS. Go's launcher is public, and has one plain node.

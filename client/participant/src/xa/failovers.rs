@@ -36,6 +36,8 @@ pub struct Continuity {
     pub is_restart: bool,
     /// Present if the data shows that it is older than the former server's.
     pub copy: Option<OlderCopy>,
+    /// Whether the data was replaced and shows no time, as between a DROP and the load of a dump.
+    pub is_blank: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

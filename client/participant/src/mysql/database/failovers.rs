@@ -102,8 +102,8 @@ impl Failovers for Database {
             Ok(!rows.map_err(|error| unavailable(UNREADABLE, error))?.is_empty())
         };
         let is_intact = key.is_empty() || with_timeout(has_row).await?;
-        let copy = copy.filter(|_| !is_intact);
-        Ok(Continuity { intact_before: is_intact.then_some(age), is_restart: is_intact, copy })
+        let (is_blank, copy) = (!is_intact && copy.is_none(), copy.filter(|_| !is_intact));
+        Ok(Continuity { intact_before: is_intact.then_some(age), is_restart: is_intact, copy, is_blank })
     }
 
     async fn examine(

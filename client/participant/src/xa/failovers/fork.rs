@@ -284,6 +284,7 @@ impl Fork {
             intact_before: [self.intact_by_log(), by_marker].into_iter().flatten().min(),
             is_restart: self.kind() == Kind::Restart,
             copy: copied_at.map(|made_at| OlderCopy { made_at, stands_alone }),
+            is_blank: stands_alone && marked_at.is_none(),
         }
     }
 

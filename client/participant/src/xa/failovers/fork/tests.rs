@@ -114,7 +114,7 @@ fn a_server_that_has_not_followed_the_former_one_proves_no_commit() {
 
 #[test]
 fn only_a_log_that_goes_on_is_a_restart() {
-    let restart = Continuity { intact_before: Some(Duration::ZERO), is_restart: true, copy: None };
+    let restart = Continuity { intact_before: Some(Duration::ZERO), is_restart: true, ..Continuity::default() };
     assert_eq!(fork(present(2, None, None)).continuity(), restart);
     assert_eq!(fork(present(2, Some(6_000), None)).continuity(), restart);
     // This copy was made after the last mark.
@@ -204,7 +204,7 @@ fn the_marker_shows_the_age_of_a_dump_and_of_a_copy_that_has_written_past_its_or
         assert_eq!(around_the_copy(&fork), [Kept, Unclear, Lost], "{fork:?}");
         let copy = Some(OlderCopy { made_at: time(150), stands_alone });
         let intact_before = Some(Duration::from_secs(50));
-        assert_eq!(fork.continuity(), Continuity { intact_before, is_restart: false, copy });
+        assert_eq!(fork.continuity(), Continuity { intact_before, copy, ..Continuity::default() });
     }
     let restarted = Position { contents: Some(former_contents()), ..copy };
     assert!(fork_from(Some(former_contents()), restarted).continuity().is_restart);

@@ -62,6 +62,7 @@ pub(super) struct Review<'a> {
     /// When the latest commit of the former server was decided that is kept.
     last_kept: Option<LogTime>,
     copy: Option<OlderCopy>,
+    is_blank: bool,
 }
 
 impl<'a> Review<'a> {
@@ -92,6 +93,7 @@ impl<'a> Review<'a> {
             unclear_until: None,
             last_kept: None,
             copy: None,
+            is_blank: false,
         }
     }
 
@@ -131,8 +133,15 @@ impl<'a> Review<'a> {
         }
         let copied_at = self.copy.map(|copy| copy.made_at);
         let all = group.read(|ledger, _| losses(ledger).clone());
-        for (xid, listed) in undone_repairs(&all, self.resource, copied_at.max(self.last_kept)) {
-            commits.entry(xid).or_insert(listed.commit);
+        let undone = undone_repairs(&all, self.resource, copied_at.max(self.last_kept));
+        let times = || undone.values().map(|listed| listed.commit.decided_at);
+        if let Some(last) = times().max().filter(|_| self.is_blank) {
+            // A dump may follow. To judge it, the ledger must still know when each was repaired.
+            periods.push(UnclearPeriod { first: times().min(), last, why: "their repairs may be undone".to_owned() });
+        } else {
+            for (xid, listed) in undone {
+                commits.entry(xid).or_insert(listed.commit);
+            }
         }
         for (xid, listed) in self.listed.commits.iter().filter(|(_, listed)| listed.confirmed_at.is_none()) {
             if copied_at.is_some_and(|at| at <= listed.last_seen_at) {
@@ -146,7 +155,11 @@ impl<'a> Review<'a> {
     /// What was listed about the servers after this copy is examined again.
     fn forget_listed_since(&mut self, copied_at: LogTime) {
         let listed = &mut Arc::make_mut(&mut self.listed).commits;
-        listed.retain(|_, listed| listed.last_seen_at < copied_at || listed.confirmed_at.is_some());
+        // Only an undone repair is unclear at other resources too. No evidence shows whether the copy has a repair.
+        let was_repaired = |commit: &LostCommit| {
+            commit.branches.iter().any(|(_, at, survival)| at != self.resource && *survival == Survival::Unclear)
+        };
+        listed.retain(|_, it| it.last_seen_at < copied_at || it.confirmed_at.is_some() || was_repaired(&it.commit));
         self.findings.replaced_at = Some(copied_at);
     }
 
@@ -158,6 +171,7 @@ impl<'a> Review<'a> {
             let present = &self.server.present.first;
             self.findings.is_restart = continuity.is_restart && former.identity == present.identity;
             self.findings.has_stayed = continuity.is_restart && former.mark.name == present.mark.name;
+            self.is_blank = continuity.is_blank;
             self.copy = continuity.copy.filter(|_| group.version() >= ClusterVersion::V9);
             if let Some(copy) = self.copy.filter(|copy| copy.stands_alone) {
                 self.forget_listed_since(copy.made_at);
