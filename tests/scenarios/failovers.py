@@ -102,13 +102,17 @@ class Failovers(Operated):
             [],
         )
         for each in report["transactions"]:
-            self.assertEqual([branch["resource"] for branch in each["kept"]], ["shop"], each)
+            # A repair may have changed both.
+            is_undone_repair = len(each["unclear"]) == 2
+            self.assertEqual(
+                [branch["resource"] for branch in each["kept"]], [] if is_undone_repair else ["shop"], each
+            )
         keys = [{each["key"] for each in report["transactions"] if each[state]} for state in ("lost", "unclear")]
         return tuple(keys)
 
-    def wait_for_list(self, keys):
+    def wait_for_list(self, keys, unclear=()):
         wait_for("the losses are listed", lambda: self.listed() != (set(), set()))
-        self.assertEqual(self.listed(), (set(keys), set()))
+        self.assertEqual(self.listed(), (set(keys), set(unclear)))
 
     def confirm(self):
         """Runs the command that `doctor` prints."""

@@ -133,7 +133,9 @@ class Capacity(unittest.TestCase):
 
         def look_up(key):
             try:
-                return urllib.request.urlopen(f"http://127.0.0.1:{self.http[1]}/v1/sagas?key={key}", timeout=LIMIT).status
+                return urllib.request.urlopen(
+                    f"http://127.0.0.1:{self.http[1]}/v1/sagas?key={key}", timeout=LIMIT
+                ).status
             except urllib.error.HTTPError as error:
                 return error.code
 

@@ -22,11 +22,13 @@ class Restores(Failovers):
         self.begin()
         self.transfer()
         first, second = self.take_backup(), self.take_backup()
+        keys = []
         for backup in (first, second):
-            keys = [self.transfer() for _ in range(3)]
+            # The second backup is older than the repair of the first one's losses.
+            repaired, keys = keys, [self.transfer() for _ in range(3)]
             self.wait_for_sweep()
             self.fail_over(backup)
-            self.wait_for_list(keys)
+            self.wait_for_list(keys, unclear=repaired)
             self.confirm()
 
         # A restart is no failover, but a restored snapshot of the disk is.

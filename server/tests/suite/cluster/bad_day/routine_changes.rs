@@ -9,12 +9,17 @@ use verdict_testkit::postgres::APP;
 use super::*;
 use crate::support::{name, stderr};
 
-/// Runs the command that `doctor` prints for an identity with this text.
+/// Runs the command that `doctor` prints for an identity with this text. A review that finds losses voids an earlier command.
 async fn confirm(cluster: &Cluster, identity: &str) {
-    let report = wait_for_doctor(cluster, &format!("resource confirm bank {identity}")).await;
-    let command = report.split('`').find(|part| part.starts_with("verdict resource confirm")).unwrap();
-    let confirmed = cluster.run(1, &command.split(' ').skip(1).collect::<Vec<_>>());
-    assert!(confirmed.status.success(), "{}", stderr(&confirmed));
+    let is_confirmed = async || {
+        let report = wait_for_doctor(cluster, &format!("resource confirm bank {identity}")).await;
+        let command = report.split('`').find(|part| part.starts_with("verdict resource confirm")).unwrap();
+        let confirmed = cluster.run(1, &command.split(' ').skip(1).collect::<Vec<_>>());
+        let is_voided = stderr(&confirmed).contains("cannot confirm");
+        assert!(confirmed.status.success() || is_voided, "{}", stderr(&confirmed));
+        !is_voided
+    };
+    cluster.wait_until("the identity is confirmed", is_confirmed).await;
     wait_for_doctor(cluster, "no problems found").await;
 }
 
@@ -77,7 +82,6 @@ async fn a_changed_dsn_file_moves_all_sessions_and_the_way_back_needs_a_new_conf
     let reviews = |cluster: &Cluster| cluster.logs().matches("lost or unclear commits").count();
     let before = reviews(&cluster);
     point_at(&new, APP);
-    // A review that finds losses voids an earlier command of `doctor`.
     cluster.wait_for("the leader has reviewed it", |it| reviews(it) > before).await;
     confirm(&cluster, &system_of(&new).await).await;
 
