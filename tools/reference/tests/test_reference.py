@@ -73,8 +73,8 @@ class NothingIsOmitted(unittest.TestCase):
                 errors.render()
 
     def test_http_error_whose_code_is_no_literal(self):
-        with edited(f"{errors.WEB}/common/guard.rs", '"TOO_SLOW"', "code"):
-            with self.assertRaisesRegex(SourceError, "guard.rs has a `Problem::new\\(` of an unknown form"):
+        with edited(f"{errors.WEB}/common/body.rs", '"TOO_SLOW"', "code"):
+            with self.assertRaisesRegex(SourceError, "body.rs has a `Problem::new\\(` of an unknown form"):
                 errors.render()
 
     def test_new_service(self):

@@ -221,7 +221,7 @@ impl Database {
         let (mut connection, table) = self.working_connection().await?;
         let mut found = self.read_identity(&mut connection).await?;
         if found.needs_table {
-            let created = table.create_unless_empty(&mut connection).await;
+            let created = table.create_if_quiet(&mut connection).await;
             created.map_err(|error| unavailable("verdict_branches is missing", error))?;
             found = self.read_identity(&mut connection).await?;
         }

@@ -93,6 +93,11 @@ impl EvidenceTable {
         if self.exists(connection).await? {
             return Ok(true);
         }
+        self.create_if_quiet(connection).await
+    }
+
+    /// For a table that is known to be missing: a user who may only create it can't ask for it first.
+    pub(crate) async fn create_if_quiet<C: MysqlConnection>(&self, connection: &mut C) -> Result<bool, C::Error> {
         let database = hex::encode(connection.database().unwrap_or_default());
         let count =
             format!("SELECT COUNT(*) FROM information_schema.TABLES WHERE TABLE_SCHEMA = _utf8mb4 X'{database}'");
