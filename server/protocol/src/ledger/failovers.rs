@@ -51,7 +51,7 @@ pub struct KnownServer {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerChange {
     pub former: Tenure,
-    /// The branches of unknown transactions that were prepared when the present server was found.
+    /// The branches that were prepared when the present server was found, sorted.
     pub carried: Vec<BranchId>,
     /// When the first complete review of the commits began.
     pub reviewed_at: Option<LogTime>,
