@@ -127,12 +127,20 @@ def check_restore(stack, server, broker):
     earlier = len(read_messages(broker, server.kind))
     publish("dumped")
     content = subprocess.check_output(dump)
-    start(stack, [BINARY, "relay"], cwd=server.folder)
+    log = server.folder / "relay.log"
+    start(stack, [BINARY, "relay"], cwd=server.folder, stderr=stack.enter_context(log.open("w")))
     publish("undone")
     wait_for_payloads("dumped", "undone")
     subprocess.run(load, input=content, check=True)
     publish("new")
     wait_for_payloads("dumped", "undone", "dumped", "new")
+    if server.kind == "postgres":
+        # A parallel restore has loaded the relay's rows, and may still be loading the parked events.
+        subprocess.run([*load, "--section=pre-data", "--section=data"], input=content, check=True)
+        wait_until(lambda: {"waits": "has no primary key yet" in log.read_text()}, {"waits": True})
+        wait_for_payloads("dumped", "undone", "dumped", "new")
+        subprocess.run([*load, "--if-exists", "--section=post-data"], input=content, check=True)
+        wait_for_payloads("dumped", "undone", "dumped", "new", "dumped")
 
 
 def main():

@@ -28,8 +28,13 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL enable_seqs
                      SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; SET LOCAL lock_timeout = '3s'; \
                      SET LOCAL idle_in_transaction_session_timeout = '3s'; SET LOCAL synchronous_commit = on";
 
-const STATE: &str = "SELECT n, source, position, batch, holder, clock_timestamp() FROM verdict_relay WHERE lane = $1 \
-                     ORDER BY n DESC LIMIT 1";
+/// A parallel restore loads the tables in any order, and new events could overtake parked ones that are not loaded yet. It
+/// builds a table's indexes only after its rows, so the last column names a table that has none.
+const STATE: &str = "
+    SELECT n, source, position, batch, holder, clock_timestamp(), (
+        SELECT min(relname::text) FROM pg_class
+        WHERE oid IN ('verdict_outbox'::regclass, 'verdict_parked'::regclass) AND relkind = 'r' AND NOT relhasindex
+    ) FROM verdict_relay WHERE lane = $1 ORDER BY n DESC LIMIT 1";
 
 /// Changes nothing if the lane's number is another. `$9` has the ids of the events to park and of the published ones.
 const ADVANCE: &str = "
@@ -159,6 +164,9 @@ impl PostgresStore {
 impl Store for PostgresStore {
     async fn state(&mut self) -> Result<Option<LaneState>, Error> {
         let Some(row) = self.query(&self.state, &[&self.lane]).await?.pop() else { return Ok(None) };
+        if let Some(table) = row.get::<_, Option<&str>>(6) {
+            return Err(format!("{table} has no primary key yet: the relay waits until its restore is complete").into());
+        }
         Ok(Some(LaneState {
             n: row.get(0),
             source: row.get(1),
