@@ -24,7 +24,7 @@ use verdict_protocol::{
     apply_versioned,
 };
 use verdict_raft_log::{
-    self as log, DecodeError, LinkError, MessageKind, NodeId, PeerLink, Position, Replica, Section, StateMachine,
+    self as log, LinkError, MessageKind, NodeId, PeerLink, Position, Replica, SectionInPieces, StateMachine,
     files::{Spawn, testing::SimDisk},
 };
 
@@ -105,12 +105,13 @@ impl StateMachine for OldLedger {
         self.0.snapshot()
     }
 
-    fn encode(snapshot: LedgerSnapshot) -> Vec<Section> {
-        snapshot.sections().into_iter().map(|(id, body)| Section { id, body }).collect()
+    fn encode(snapshot: LedgerSnapshot) -> Vec<SectionInPieces> {
+        snapshot.sections_in_pieces().into_iter().map(|(id, pieces)| SectionInPieces { id, pieces }).collect()
     }
 
-    fn decode(sections: Vec<(String, Bytes)>) -> Result<DecodedSnapshot, DecodeError> {
-        DecodedSnapshot::decode(sections).map_err(|error| DecodeError::caused_by("the snapshot", error))
+    fn decode(sections: Vec<SectionInPieces>) -> std::io::Result<DecodedSnapshot> {
+        let sections = sections.into_iter().map(|SectionInPieces { id, pieces }| (id, pieces)).collect();
+        DecodedSnapshot::decode_pieces(sections).map_err(std::io::Error::other)
     }
 
     fn restore(&mut self, decoded: DecodedSnapshot) {

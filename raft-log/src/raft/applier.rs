@@ -169,7 +169,7 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for Builder<M> {
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot<M>, io::Error> {
         let snapshot = self.snapshot.get_mut().take();
         if let Some(snapshot) = snapshot {
-            let mut sections = runtime::spawn_blocking(move || M::encode_pieces(snapshot)).await?;
+            let mut sections = runtime::spawn_blocking(move || M::encode(snapshot)).await?;
             sections.extend(retired::section(&self.retired).map(Into::into));
             self.snapshots.write(self.meta.clone(), sections).await?;
         }

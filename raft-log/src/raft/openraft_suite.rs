@@ -15,7 +15,7 @@ use openraft_rt::AsyncRuntime;
 use super::applier::{Applier, Progress};
 use super::log_storage::LogStorage;
 use super::snapshot_storage::SnapshotStorage;
-use super::state_machine::{DecodeError, Section, StateMachine};
+use super::state_machine::{Section, SectionInPieces, StateMachine};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::Position;
 use crate::files::testing::SimDisk;
@@ -40,16 +40,16 @@ impl StateMachine for Counter {
         self.0
     }
 
-    fn encode(snapshot: u64) -> Vec<Section> {
+    fn encode(snapshot: u64) -> Vec<SectionInPieces> {
         if snapshot == 0 {
             return Vec::new();
         }
-        vec![Section::new(format!("count-{snapshot}"), move || snapshot.to_le_bytes().to_vec().into())]
+        vec![Section::new(format!("count-{snapshot}"), move || snapshot.to_le_bytes().to_vec().into()).into()]
     }
 
-    fn decode(sections: Vec<(String, Bytes)>) -> Result<u64, DecodeError> {
-        let Some((_, body)) = sections.first() else { return Ok(0) };
-        Ok(u64::from_le_bytes(body[..].try_into().map_err(|e| DecodeError::caused_by("its length", e))?))
+    fn decode(mut sections: Vec<SectionInPieces>) -> io::Result<u64> {
+        let Some(section) = sections.pop() else { return Ok(0) };
+        Ok(u64::from_le_bytes(section.into_whole()?[..].try_into().unwrap()))
     }
 
     fn restore(&mut self, decoded: u64) {

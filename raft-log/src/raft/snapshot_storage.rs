@@ -187,7 +187,7 @@ impl SnapshotStorage {
             }
         }
         runtime::spawn_blocking(move || {
-            let mut decoded = M::decode_pieces(bodies)?;
+            let mut decoded = M::decode(bodies)?;
             M::add_files(&mut decoded, files).map(|()| decoded)
         })
         .await?

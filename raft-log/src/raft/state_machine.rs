@@ -39,34 +39,18 @@ pub trait StateMachine: Send + 'static {
     /// An id identifies its content permanently, on every replica: a section whose id is already stored is neither
     /// encoded nor written again, and a section that a peer already has is not sent. So a part that still changes needs
     /// a new id each time, for example one with the index of its last change. Ids are 1 to 200 bytes of `[a-z0-9.-]`.
-    fn encode(snapshot: Self::Snapshot) -> Vec<Section>;
+    fn encode(snapshot: Self::Snapshot) -> Vec<SectionInPieces>;
 
     /// Decodes the sections of a snapshot, in the order in which `encode` returned them. Runs concurrently with
-    /// `apply`.
+    /// `apply`, and may block.
     ///
     /// # Errors
-    /// When the sections are damaged or have another format version. The state stays, and the replica stops.
-    fn decode(sections: Vec<(String, Bytes)>) -> Result<Self::Decoded, DecodeError>;
+    /// That of a piece. Or one with a [`DecodeError`], when the sections are damaged or have another format version: the
+    /// state stays then, and the replica stops.
+    fn decode(sections: Vec<SectionInPieces>) -> std::io::Result<Self::Decoded>;
 
     /// Replaces the state, possibly with an identical one.
     fn restore(&mut self, decoded: Self::Decoded);
-
-    /// Like `encode`, for sections that are too long to be in memory beside the state. The replica calls this method.
-    fn encode_pieces(snapshot: Self::Snapshot) -> Vec<SectionInPieces> {
-        Self::encode(snapshot).into_iter().map(SectionInPieces::from).collect()
-    }
-
-    /// Like `decode`, for such sections. The replica calls this method, which may block.
-    ///
-    /// # Errors
-    /// That of a piece, or one with a [`DecodeError`].
-    fn decode_pieces(sections: Vec<SectionInPieces>) -> std::io::Result<Self::Decoded> {
-        let mut bodies = Vec::new();
-        for SectionInPieces { id, pieces } in sections {
-            bodies.push((id, pieces.collect::<std::io::Result<Vec<_>>>()?.concat().into()));
-        }
-        Self::decode(bodies).map_err(std::io::Error::other)
-    }
 
     /// Whether a section goes to `add_files` instead of `decode`.
     #[doc(hidden)]
@@ -123,6 +107,16 @@ pub type Pieces = Box<dyn Iterator<Item = std::io::Result<Bytes>> + Send>;
 pub struct SectionInPieces {
     pub id: String,
     pub pieces: Pieces,
+}
+
+impl SectionInPieces {
+    /// Joins the pieces.
+    ///
+    /// # Errors
+    /// That of a piece.
+    pub fn into_whole(self) -> std::io::Result<Bytes> {
+        Ok(self.pieces.collect::<std::io::Result<Vec<_>>>()?.concat().into())
+    }
 }
 
 impl From<Section> for SectionInPieces {

@@ -13,6 +13,7 @@
 pub mod cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,8 +23,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use verdict_raft_log::files::{Disk, RealDisk, Spawn};
 use verdict_raft_log::{
-    DecodeError, LinkError, MessageKind, NodeId, Options, PeerLink, Position, Replica, Section, StartError,
-    StateMachine, Status,
+    DecodeError, LinkError, MessageKind, NodeId, Options, PeerLink, Position, Replica, Section, SectionInPieces,
+    StartError, StateMachine, Status,
 };
 
 /// The applied entries, oldest first.
@@ -64,7 +65,7 @@ impl StateMachine for TestMachine {
         self.applied.lock().unwrap().clone()
     }
 
-    fn encode(snapshot: Applied) -> Vec<Section> {
+    fn encode(snapshot: Applied) -> Vec<SectionInPieces> {
         let sections = snapshot.chunks(SECTION_ENTRIES).map(|entries| {
             let entries = entries.to_vec();
             let last = entries.last().unwrap().0.index;
@@ -76,18 +77,19 @@ impl StateMachine for TestMachine {
                 postcard::to_vec(&rows).unwrap().into()
             })
         });
-        sections.collect()
+        sections.map(SectionInPieces::from).collect()
     }
 
-    fn decode(sections: Vec<(String, Bytes)>) -> Result<Applied, DecodeError> {
+    fn decode(sections: Vec<SectionInPieces>) -> io::Result<Applied> {
         let mut all = Vec::new();
-        for (id, body) in sections {
-            let rows: Vec<(Position, Vec<u8>)> =
-                postcard::from_bytes(&body).map_err(|e| DecodeError::caused_by(format!("section {id}"), e))?;
+        for section in sections {
+            let what = format!("section {}", section.id);
+            let rows: Vec<(Position, Vec<u8>)> = postcard::from_bytes(&section.into_whole()?)
+                .map_err(|e| io::Error::other(DecodeError::caused_by(what, e)))?;
             all.extend(rows.into_iter().map(|(at, entry)| (at, Bytes::from(entry))));
         }
         if all.iter().any(|(_, entry)| entry == UNREADABLE_IN_SNAPSHOT) {
-            return Err(DecodeError::new(UNREADABLE_IN_SNAPSHOT));
+            return Err(io::Error::other(DecodeError::new(UNREADABLE_IN_SNAPSHOT)));
         }
         Ok(all)
     }

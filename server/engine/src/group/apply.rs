@@ -7,7 +7,7 @@ use verdict_protocol::{
     Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, SagaRecord, SnapshotError, VersionedEntry, Xid,
     add_tables, apply_versioned, check_table, encode_response, is_table, take_ended_commits,
 };
-use verdict_raft_log::{DecodeError, Position, Section, SectionFile, SectionInPieces, StateMachine};
+use verdict_raft_log::{DecodeError, Position, SectionFile, SectionInPieces, StateMachine};
 
 use super::{EventBuffer, Group, GroupState, digests, tables::named_source};
 use crate::{History, commit_details, saga_details};
@@ -124,27 +124,19 @@ impl StateMachine for LedgerStateMachine {
         (self.group.lock().ledger.snapshot(), self.history.clone())
     }
 
-    fn encode(_: Self::Snapshot) -> Vec<Section> {
-        unreachable!("the replica calls encode_pieces")
-    }
-
-    fn encode_pieces((frozen, history): Self::Snapshot) -> Vec<SectionInPieces> {
+    fn encode((frozen, history): Self::Snapshot) -> Vec<SectionInPieces> {
         if let Some(history) = history {
             history.flush();
         }
         frozen.sections_in_pieces().into_iter().map(|(id, pieces)| SectionInPieces { id, pieces }).collect()
     }
 
-    fn decode(sections: Vec<(String, Bytes)>) -> Result<DecodedSnapshot, DecodeError> {
-        DecodedSnapshot::decode(sections).map_err(undecodable)
-    }
-
-    fn decode_pieces(sections: Vec<SectionInPieces>) -> io::Result<DecodedSnapshot> {
+    fn decode(sections: Vec<SectionInPieces>) -> io::Result<DecodedSnapshot> {
         let sections = sections.into_iter().map(|SectionInPieces { id, pieces }| (id, pieces)).collect();
         DecodedSnapshot::decode_pieces(sections).map_err(|error| match error {
             // The replica stops at a `DecodeError`, but another transfer can make up for a failed read.
             SnapshotError::Unreadable { source, .. } => source,
-            error => io::Error::other(undecodable(error)),
+            error => io::Error::other(DecodeError::caused_by("the ledger's snapshot", error)),
         })
     }
 
@@ -179,10 +171,6 @@ impl StateMachine for LedgerStateMachine {
             history.skip_to(index, at, actions);
         }
     }
-}
-
-fn undecodable(error: SnapshotError) -> DecodeError {
-    DecodeError::caused_by("the ledger's snapshot", error)
 }
 
 #[cfg(test)]
