@@ -1,16 +1,19 @@
 // What the console reports must be so: how fresh a page is, what an action has done, and who did it why.
 
 import assert from "node:assert/strict";
-import { execFile, spawn } from "node:child_process";
+import { execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { writeFileSync } from "node:fs";
 import { createServer } from "node:http";
+import { createRequire } from "node:module";
 import { DatabaseSync } from "node:sqlite";
 import { after, before, test } from "node:test";
 import { promisify } from "node:util";
+import { Client, PostgresResource } from "../../sdk/typescript/dist/index.js";
 import { Servers, VERDICT, execute } from "../../sdk/typescript/build/test/servers.js";
 import { Cluster, freePort, openBrowser, waitFor } from "./cluster.js";
 
+const pg = createRequire(new URL("../../sdk/typescript/package.json", import.meta.url))("pg");
 const servers = new Servers();
 const { folder } = servers;
 const WORDS = "Guest did not answer our calls, so the offer timed out";
@@ -256,6 +259,35 @@ test("the overview shows which session waits for the lock of which", async () =>
     await execute(bank, `SELECT pg_cancel_backend(${holder})`);
     await Promise.all([holding, waiting]);
   }
+});
+
+test("a commit that a loaded dump has undone is on the page of lost commits, with its key", async (t) => {
+  const [client, pool] = [new Client({ nodes: [cluster.firstNode] }), new pg.Pool({ connectionString: bank })];
+  t.after(() => Promise.all([client.close(), pool.end()]));
+  const database = new PostgresResource(client, "bank", pool);
+  const marker = () => execute(bank, "SELECT at_ms FROM verdict_cluster.marker").then(([row]) => row?.at_ms, () => undefined);
+  // Only a marker between a commit and the dump proves on which side of the dump the commit lies.
+  async function book(key) {
+    const before = await marker();
+    await client.atomic(async (booking) => {
+      await (await database.enlist(booking)).query("INSERT INTO booking VALUES ($1)", [key]);
+      booking.add("seats", `bus 9, ${key}`);
+    }, { key });
+    await waitFor("the leader has written a marker", async () => (await marker()) !== before);
+  }
+  await execute(bank, "CREATE TABLE booking (name text)");
+  await book("seat 1");
+  const dump = execFileSync("pg_dump", ["--format=custom", bank]);
+  await book("seat 2");
+  await book("seat 3");
+  execFileSync("pg_restore", ["--clean", `--dbname=${bank}`], { input: dump });
+
+  const row = tab.locator("tbody tr", { hasText: "seat 3" });
+  await waitFor("the page lists it", async () => (await tab.goto("/losses")) && (await row.count()) > 0, 60);
+  assert.match(await row.locator("[data-label='Lost in']").textContent(), /^bank/);
+  assert.match((await notices()).join(), /bank has lost/);
+  await row.getByRole("link").click();
+  await tab.getByText("seat 3").first().waitFor();
 });
 
 test("the outbox page counts the events that no relay publishes", async (t) => {
