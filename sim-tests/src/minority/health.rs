@@ -31,6 +31,13 @@ impl Trouble {
         *pick(random, &[all.as_slice(), &[Self::MissesParticipant(node)]].concat())
     }
 
+    /// Nobody else reaches a participant. Of four followers, one is not there to say so.
+    fn leave_it_to_the_leader(followers: &[u64]) -> Vec<Self> {
+        let trouble =
+            |(place, node): (usize, &u64)| if place == 3 { Self::Dead(*node) } else { Self::MissesParticipant(*node) };
+        followers.iter().enumerate().map(trouble).collect()
+    }
+
     async fn cause(self, world: &World) {
         match self {
             Self::Dead(node) => world.nodes[&node].kill(),
@@ -60,7 +67,11 @@ pub(super) async fn a_node_is_stopped_with_consent(mut random: StdRng) {
     world.commit().await;
     let leader = world.leader().await;
     let followers = world.others(leader);
-    let troubles: Vec<_> = (0..random.random_range(0..count)).map(|_| Trouble::draw(&mut random, &followers)).collect();
+    let troubles: Vec<_> = if random.random_bool(0.15) {
+        Trouble::leave_it_to_the_leader(&followers)
+    } else {
+        (0..random.random_range(0..count)).map(|_| Trouble::draw(&mut random, &followers)).collect()
+    };
     for trouble in &troubles {
         trouble.cause(&world).await;
     }

@@ -82,11 +82,16 @@ pub(crate) const SCRIPTS: [Script; 8] = [
     },
 ];
 
-pub(crate) const NARROW_SCRIPTS: [Script; 3] = [
+pub(crate) const NARROW_SCRIPTS: [Script; 4] = [
     Script {
         name: "! a large entry crossed narrow links",
         invariant: NARROW,
         play: |random, _| Box::pin(narrow::a_large_entry_crosses_narrow_links(random)),
+    },
+    Script {
+        name: "! a very slow entry was sent once",
+        invariant: NARROW,
+        play: |random, _| Box::pin(narrow::a_very_slow_entry_is_sent_once(random)),
     },
     Script {
         name: "! a follower caught up over a narrow link",

@@ -12,6 +12,7 @@ use crate::{history::now, randomness::pick};
 
 /// A piece and its reply take turns, so a distant link is mostly idle. Two followers also share the leader's line.
 const SLOWDOWN: u32 = 12;
+const MEGABYTE: usize = 1_000_000;
 const PAYLOAD_BYTES: usize = 30_000;
 /// More entries than a node keeps in its log.
 const PURGED_AFTER: usize = 60;
@@ -50,7 +51,7 @@ impl Weather {
 pub(super) async fn a_large_entry_crosses_narrow_links(mut random: StdRng) {
     let count = *pick(&mut random, &[3, 3, 3, 5]);
     let world = World::start(&mut random, count).await;
-    let bytes = random.random_range(300_000..1_000_000);
+    let bytes = random.random_range(300_000..MEGABYTE);
     let mut weather = Weather::draw(&mut random, bytes);
     // Four followers share the leader's line.
     weather.bytes_a_second *= count / 2;
@@ -72,6 +73,22 @@ pub(super) async fn a_large_entry_crosses_narrow_links(mut random: StdRng) {
         assert_eq!(world.term().await, term, "heartbeats have waited behind the entry, with {weather:?}");
     }
     timeout(weather.bound(), world.commit()).await.expect("small work goes on");
+}
+
+/// It is under way for about 40 seconds. A second copy of it would hold the cluster up for as long again.
+pub(super) async fn a_very_slow_entry_is_sent_once(mut random: StdRng) {
+    let world = World::start(&mut random, 3).await;
+    let line_time = Duration::from_secs(random.random_range(18..23));
+    let weather = Weather {
+        bytes_a_second: MEGABYTE as u64 / line_time.as_secs(),
+        round_trip: Duration::ZERO,
+        loss: 0.0,
+        line_time,
+    };
+    (1..=3).for_each(|node| weather.narrow(&world, node));
+    let started = timeout(line_time * 4, world.start_saga(MEGABYTE)).await;
+    assert!(started.is_ok(), "the entry was not committed with {weather:?}");
+    world.commit_in_time(&format!("the entry had arrived, with {weather:?}")).await;
 }
 
 /// It gets entries, or a snapshot, or copies both into an empty folder. The others go on taking snapshots meanwhile.

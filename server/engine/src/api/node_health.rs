@@ -117,12 +117,8 @@ impl ApiContext {
         let others: Vec<NodeId> = self.peers.roster.voters().into_iter().filter(|voter| *voter != node).collect();
         let (own, replies) =
             join(self.reached_resources("databases"), self.peers.reached_participants(others.clone(), &[])).await;
-        // A node that is slow to log in may reach them all.
-        if replies.len() < others.len() {
-            return Ok(());
-        }
         match own.iter().find(|resource| replies.iter().all(|(_, reached)| !reached.contains(*resource))) {
-            Some(resource) => Err(format!("no other node reaches {resource}")),
+            Some(resource) => Err(format!("no other node has replied that it reaches {resource}")),
             None => Ok(()),
         }
     }

@@ -21,8 +21,6 @@ const MAX_IN_FLIGHT: usize = 2;
 const ENTRY_BYTES: usize = 1 << 20;
 /// After this time an entry's proposals count as interrupted. Without a majority the entry would wait for ever.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same while a majority answers heartbeats. Its disks or links are slow then, and repeated proposals would keep them busy.
-const SLOW_DISKS_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long settlements wait for other commands to share an entry with.
 const MAX_SETTLEMENT_DELAY: Duration = Duration::from_millis(100);
 const MAX_SETTLEMENTS_PER_ENTRY: usize = 1_000;
@@ -146,22 +144,28 @@ async fn sleep_until_some(at: Option<Instant>) {
     }
 }
 
-/// None if the entry is not applied in time. It may still be.
+/// None if the entry's answer cannot be expected any more. The entry may still be applied.
+///
+/// While a majority answers heartbeats, its disks or links are only slow. A repeated proposal would wait behind this entry and
+/// keep them busy once more, so no time ends the wait then.
 pub(super) async fn append(
     replica: &Replica,
     term: Option<u64>,
     entry: Bytes,
 ) -> Option<Result<Applied, ProposeError>> {
     let mut proposed = pin!(replica.propose_in(term, entry));
-    let began = Instant::now();
+    let mut last_index = None;
     loop {
         if let Ok(applied) = timeout(PROPOSE_TIMEOUT, &mut proposed).await {
             return Some(applied);
         }
         let has_majority = replica.since_quorum_reply().is_some_and(|since| since < PROPOSE_TIMEOUT / 4);
-        if !has_majority || began.elapsed() >= SLOW_DISKS_TIMEOUT {
+        let status = replica.status();
+        let is_passed = last_index.is_some_and(|last| status.applied.is_some_and(|applied| applied.index >= last));
+        if !has_majority || is_passed {
             return None;
         }
+        last_index = last_index.or(status.last_index);
     }
 }
 
