@@ -217,7 +217,8 @@ fn a_marker_proves_only_what_its_kind_allows() {
     let other_tables = contents(200, 150, MarkerKind::Plain);
     for marker in [None, former_contents().marker] {
         let fork = loaded(Contents { marker, ..other_tables });
-        assert_eq!((around_the_copy(&fork), fork.continuity()), ([Unclear; 3], Continuity::default()));
+        assert_eq!(around_the_copy(&fork), [Unclear; 3]);
+        assert_eq!(fork.continuity(), Continuity { is_blank: true, ..Continuity::default() });
     }
 }
 
