@@ -62,6 +62,25 @@ class SickNodes(unittest.TestCase):
             self.commit()
             wait_for("both followers have it", lambda: self.can_stop(self.site.leader()) == "yes", LIMIT)
 
+    def test_a_large_saga_starts_over_http_at_a_follower_with_2_mbit(self):
+        body = json.dumps({"steps": [{"resource": ABSENT, "payload_text": "." * 40_000}] * 16, "wait": "0s"})
+        with narrow(*(node.host for node in self.site.nodes), rate="2mbit"):
+            status, text = self.other.request("POST", "/v1/sagas", body)
+            self.assertEqual(status, 200, text)
+            path = f"/v1/sagas/{json.loads(text)['xid']}"
+            self.addCleanup(self.other.request, "POST", f"{path}/cancel", "{}")
+            self.assertEqual(self.sick.get(path)[0], 200)
+            self.commit()
+
+    def test_no_node_reports_a_leader_without_a_majority(self):
+        def has_none(node):
+            return "\nverdict_has_leader 0" in node.get("/metrics")[1]
+
+        self.assertFalse(has_none(self.leader) or has_none(self.sick))
+        with self.other.killed(), cut(self.leader.host, [self.sick.host]):
+            wait_for("both say so", lambda: has_none(self.leader) and has_none(self.sick), LIMIT)
+            self.assertNotRegex(self.leader.get("/metrics")[1], r"follower_late_seconds\S+ [1-9]")
+
     def test_a_follower_is_named_until_it_has_caught_up_over_a_narrow_link(self):
         with narrow(self.sick.host, rate="2mbit"):
             with self.sick.killed():

@@ -73,6 +73,14 @@ impl Verdict {
         Self { deadline, ..self.clone() }
     }
 
+    /// A clone whose calls, and each of their attempts, may take this much longer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_more_time(&self, more: Duration) -> Self {
+        let caller = Arc::new(self.caller.with_attempt_timeout(self.caller.attempt_timeout() + more));
+        Self { caller, deadline: self.deadline + more, ..self.clone() }
+    }
+
     /// A clone for transactions that another program goes on with after this one has ended. If their application dies,
     /// prepared branches keep their locks for the server's `timeouts.grace` instead of `timeouts.hold`. It implies
     /// [`Self::without_branch_names`]: MariaDB does not show when a named branch was prepared, which starts that time.

@@ -235,7 +235,9 @@ impl World {
     /// It waits for an approval, so its payloads stay in the ledger. They all travel in one entry.
     async fn start_saga(&self, bytes: usize) {
         const STEPS: usize = 16;
-        let mut saga = self.verdict.saga(format!("{:x}", madsim::rand::random::<u64>())).time_limit(SECOND * 300);
+        // The caller knows the link, and sets the bound.
+        let patient = self.verdict.with_deadline(SECOND * 300);
+        let mut saga = patient.saga(format!("{:x}", madsim::rand::random::<u64>())).time_limit(SECOND * 300);
         saga.step(SagaStep::raw("approval", Bytes::new())).expect("the step is valid");
         for _ in 0..STEPS {
             saga.step(SagaStep::raw("seats", vec![b'.'; bytes / STEPS].into())).expect("the step is valid");

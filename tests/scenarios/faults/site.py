@@ -83,9 +83,12 @@ class Node:
         return 0
 
     def get(self, path):
+        return self.request("GET", path)
+
+    def request(self, method, path, body=None):
         """The status and the text of the reply."""
         with contextlib.closing(http.client.HTTPConnection(self.host.address, HTTP_PORT, timeout=LIMIT)) as connection:
-            connection.request("GET", path)
+            connection.request(method, path, body, {"content-type": "application/json"} if body else {})
             reply = connection.getresponse()
             return reply.status, reply.read().decode()
 

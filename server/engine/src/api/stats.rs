@@ -11,7 +11,7 @@ use super::{Services, wire};
 #[derive(Clone, Debug, Default)]
 pub struct NodeStats {
     pub leads: bool,
-    /// Whether this node knows a leader.
+    /// Whether this node hears from a leader, or leads and hears from a majority.
     pub has_leader: bool,
     /// Whether this node can serve clients, itself or through the leader.
     pub is_serving: bool,
@@ -58,13 +58,16 @@ impl Services {
         let group = &self.0.group;
         let now = group.now();
         let leads = group.leads();
-        let has_leader = group.leader().is_some();
+        let has_leader = group.leader().is_some_and(|leader| self.0.has_contact(leader));
         let limits = self.limits_in_use();
         let is_serving = self.0.not_serving().is_none();
         let has_stopped_history = self.0.history.as_ref().is_some_and(|history| history.problem().is_some());
         let mut late_nodes: BTreeMap<_, _> =
             self.0.peers.nodes().filter(|_| leads).map(|node| (node.0, Duration::ZERO)).collect();
-        late_nodes.extend(self.0.late_nodes().into_iter().map(|it| (it.node, Duration::from_millis(it.late_ms))));
+        // A former leader that is cut off would blame the healthy nodes.
+        if has_leader {
+            late_nodes.extend(self.0.late_nodes().into_iter().map(|it| (it.node, Duration::from_millis(it.late_ms))));
+        }
         group.read(|ledger, _| {
             let in_doubt = ledger.in_doubt_count();
             let oldest = || ledger.open().find(|(_, open)| open.is_in_doubt()).map(|(_, open)| wire::age_ms(open, now));

@@ -1,6 +1,6 @@
 //! One list of routes makes the router and the OpenAPI document.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
@@ -15,6 +15,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use verdict_client::{Xid, wire::CallerTrace};
+use verdict_engine::internal::request_budget::SMALL_BYTES;
 use verdict_support::json::{parse_exact, parse_object};
 
 use crate::common::{
@@ -28,6 +29,9 @@ use crate::common::{
 pub(super) const SAGAS: &str = "/v1/sagas/";
 /// The header with an idempotency key.
 const KEY: &str = "idempotency-key";
+/// A large body may cross a narrow link three times: to the leader, and from there to two followers. An attempt that is given up
+/// begins again at the first byte, so its time grows with the body. This suffices for 1 Mbit/s.
+const TIME_PER_BYTE: Duration = Duration::from_micros(40);
 
 /// A request, without its parameters or body.
 #[derive(Debug)]
@@ -74,7 +78,7 @@ impl Route {
                             headers: HeaderMap,
                             query: Result<Query<I>, QueryRejection>| async move {
             let input = || query.map(|Query(input)| input).map_err(|error| Problem::invalid(error.body_text()));
-            answer(&site, &uri, &headers, input, run).await
+            answer(&site, &uri, &headers, 0, input, run).await
         };
         let input = I::json_schema;
         let output = schema_of::<O> as _;
@@ -114,7 +118,7 @@ impl Route {
         F: Future<Output = Result<O, Problem>> + Send + 'static,
     {
         let handler = move |State(site): State<Site>, uri: Uri, headers: HeaderMap, body: Bytes| async move {
-            answer(&site, &uri, &headers, || parse(&body).map_err(Problem::invalid), run).await
+            answer(&site, &uri, &headers, body.len(), || parse(&body).map_err(Problem::invalid), run).await
         };
         let input = schema_of::<I> as _;
         let output = schema_of::<O> as _;
@@ -145,6 +149,7 @@ async fn answer<I, O, F>(
     site: &Site,
     uri: &Uri,
     headers: &HeaderMap,
+    body_bytes: usize,
     read_input: impl FnOnce() -> Result<I, Problem>,
     run: fn(Request, I) -> F,
 ) -> Response
@@ -153,7 +158,11 @@ where
     F: Future<Output = Result<O, Problem>>,
 {
     let answer = async {
-        let visitor = site.admit(headers).await?;
+        let mut visitor = site.admit(headers).await?;
+        if body_bytes > SMALL_BYTES {
+            let more = TIME_PER_BYTE * u32::try_from(body_bytes).unwrap_or(u32::MAX);
+            visitor.cluster = visitor.cluster.with_more_time(more);
+        }
         let xid = xid_in_path(&visitor, uri.path()).await?;
         let key = headers.get(KEY).map(|key| key.to_str().map(str::to_owned)).transpose();
         let key = key.map_err(|_| Problem::invalid("the header Idempotency-Key must be printable ASCII"))?;
