@@ -207,12 +207,15 @@ impl Database {
         let (mut connection, _, rows) = self.connect_and_query(|_| "XA RECOVER", NOT_LISTED).await?;
         let prepared = self.finisher().own_branches(cluster, &rows).into_iter().take(limit);
         let prepared = prepared.map(|branch| PreparedBranch { branch, evidence: LISTED.into() }).collect();
-        let mut found = self.read_identity(&mut connection).await?;
+        let mut found = match self.read_beside_empty_table(&mut connection, cluster).await {
+            Some(found) => found,
+            None => self.read_identity(&mut connection).await?,
+        };
         if found.needs_table {
             drop(connection);
             (connection, found) = self.create_table().await?;
         }
-        self.record_sighting(&mut connection, cluster, found.server).await;
+        self.record_sighting(&mut connection, cluster, &found).await;
         Ok((prepared, found.identity))
     }
 

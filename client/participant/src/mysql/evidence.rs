@@ -67,6 +67,11 @@ impl EvidenceTable {
         Ok(or_missing(connection.query_first(query).await)?.unwrap_or_default())
     }
 
+    /// The condition that the cluster has no rows.
+    pub(super) fn is_empty(&self, cluster: ClusterId) -> String {
+        format!("NOT EXISTS(SELECT 1 {})", self.rows_of_cluster(cluster))
+    }
+
     /// The keys of the committed and the prepared branches with these `gtrid`s, all in hexadecimal.
     pub(super) async fn rows_of(&self, connection: &mut Conn, gtrids: &[String]) -> Result<BTreeSet<(String, String)>> {
         let query =

@@ -21,23 +21,33 @@ pub(super) struct Found {
     pub(super) is_read_only: bool,
     /// Whether the database has tables, but not `verdict_branches`.
     pub(super) needs_table: bool,
+    /// Whether the statement has shown that `verdict_branches` has no rows of the cluster.
+    pub(super) is_empty: bool,
 }
 
 /// Takes one statement, because each sweep runs it.
 pub(super) async fn read(connection: &mut Conn) -> Result<Found> {
+    read_with(connection, "FALSE").await
+}
+
+/// `is_empty` is the condition for [`Found::is_empty`].
+pub(super) async fn read_with(connection: &mut Conn, is_empty: &str) -> Result<Found> {
     let database = hex::encode(EvidenceTable::database(connection).unwrap_or_default());
     let tables = format!("FROM information_schema.TABLES WHERE TABLE_SCHEMA = _utf8mb4 X'{database}'");
     let created = format!("SELECT UNIX_TIMESTAMP(CREATE_TIME) {tables} AND TABLE_NAME = 'verdict_branches'");
-    let query =
-        format!("SELECT {SERVER}, @@read_only, @@innodb_read_only, ({created}), {}, {STARTED}", location::SERVER);
-    let row: Option<(String, String, String, Option<u64>, String, u64)> = connection.query_first(query).await?;
-    let (system, read_only, innodb_read_only, created, name, started) = row.unwrap_or_default();
+    let query = format!(
+        "SELECT {SERVER}, @@read_only, @@innodb_read_only, ({created}), {}, {STARTED}, {is_empty}",
+        location::SERVER
+    );
+    let row: Option<(String, String, String, Option<u64>, String, u64, bool)> = connection.query_first(query).await?;
+    let (system, read_only, innodb_read_only, created, name, started, is_empty) = row.unwrap_or_default();
     let identity = Identity { system, timeline: created.map(|at| at.to_string()).unwrap_or_default() };
     let any_table = format!("SELECT 1 {tables} LIMIT 1");
     Ok(Found {
         needs_table: created.is_none() && connection.query_first::<u8, _>(any_table).await?.is_some(),
         server: ServerMark { name, process: format!("{identity} {started}"), ..ServerMark::default() },
         identity,
+        is_empty,
         is_read_only: [read_only, innodb_read_only].iter().any(|value| value != "0" && value != "OFF"),
     })
 }

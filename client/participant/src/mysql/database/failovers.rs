@@ -13,7 +13,12 @@ use super::Database;
 use crate::{
     NotAnswered,
     driver::mysql::finishing::with_timeout,
-    mysql::{errors::unavailable, evidence::EvidenceTable, name::XaName},
+    mysql::{
+        errors::unavailable,
+        evidence::EvidenceTable,
+        identity::{self, Found},
+        name::XaName,
+    },
     xa::failovers::{
         CommittedBranch, Continuity, Failovers, OlderCopy, ServerMark, Succession, Survival, Timing, another_server,
     },
@@ -28,24 +33,38 @@ pub(super) struct Sighting {
     /// Without a position.
     server: ServerMark,
     at: Instant,
+    has_table: bool,
     /// The `gtrid` in hexadecimal, and when it was read. It is empty if there is no row.
     newest_row: Option<(String, Instant)>,
 }
 
 impl Database {
-    /// `server` is the one of this connection.
-    pub(super) async fn record_sighting(&self, connection: &mut Conn, cluster: ClusterId, server: ServerMark) {
+    /// An empty table is read in each sweep, so the statement for the identity does that too. None if the table was not
+    /// empty, or the server is in a state that the usual statement must report.
+    pub(super) async fn read_beside_empty_table(&self, connection: &mut Conn, cluster: ClusterId) -> Option<Found> {
+        let Sighting { has_table, newest_row, .. } = self.sighting.lock().clone()?;
+        let was_empty = has_table && newest_row.is_some_and(|(key, _)| key.is_empty());
+        let table = EvidenceTable::of(connection).filter(|_| was_empty)?;
+        identity::read_with(connection, &table.is_empty(cluster)).await.ok().filter(|found| !found.is_read_only)
+    }
+
+    /// `found` is from this connection.
+    pub(super) async fn record_sighting(&self, connection: &mut Conn, cluster: ClusterId, found: &Found) {
+        let server = found.server.clone();
         let known = self.sighting.lock().clone().filter(|known| known.server.is_same_server(&server));
         let (mut newest_row, at) = (known.and_then(|known| known.newest_row), Instant::now());
         // An empty table may belong to a dump whose rows are about to follow.
-        if newest_row.as_ref().is_none_or(|(key, read_at)| key.is_empty() || at - *read_at >= READ_NEWEST_EVERY)
+        if found.is_empty {
+            newest_row = Some((String::new(), at));
+        } else if newest_row.as_ref().is_none_or(|(key, read_at)| key.is_empty() || at - *read_at >= READ_NEWEST_EVERY)
             && let Some(table) = EvidenceTable::of(connection)
             // After an error, the earlier row still proves earlier commits.
             && let Ok(newest) = table.newest(connection, cluster).await
         {
             newest_row = Some((newest, at));
         }
-        *self.sighting.lock() = Some(Sighting { server, at, newest_row });
+        let has_table = !found.identity.timeline.is_empty();
+        *self.sighting.lock() = Some(Sighting { server, at, has_table, newest_row });
     }
 
     async fn connect_to(&self, server: &ServerMark) -> Result<(Conn, EvidenceTable), NotAnswered> {
@@ -70,7 +89,7 @@ fn newest_birth(mark: &ServerMark) -> Option<LogTime> {
 #[tonic::async_trait]
 impl Failovers for Database {
     fn last_mark(&self) -> Option<ServerMark> {
-        let Sighting { server, at, newest_row } = self.sighting.lock().clone()?;
+        let Sighting { server, at, newest_row, .. } = self.sighting.lock().clone()?;
         let position = newest_row.map(|(key, read_at)| format!("{key}-{}", millis(at - read_at)));
         Some(ServerMark { position: position.unwrap_or_default(), ..server })
     }
