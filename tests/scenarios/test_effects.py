@@ -177,7 +177,11 @@ class Check:
                 rival.query("UPDATE account SET balance = balance + 1 WHERE id = 2")
                 work = self.work(resource, "CALL lock_both(RUN)", run)
                 reply = threads.submit(self.retry, work, self.work("older", note("1")))
-                has_first = "SELECT count(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE 'UPDATE % = 2'"
+                # The server may still show the rival's own statement, which it has answered.
+                has_first = (
+                    "SELECT count(*) FROM information_schema.PROCESSLIST "
+                    f"WHERE INFO LIKE 'UPDATE % = 2' AND ID <> {rival.thread_id()}"
+                )
                 wait_for("it has the first lock", lambda shop=shop, sql=has_first: shop.value(sql))
                 rival.query("UPDATE account SET balance = balance + 1 WHERE id = 1")
                 rival.rollback()
