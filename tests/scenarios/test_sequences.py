@@ -65,7 +65,9 @@ class Sequence(Events):
             time.sleep(0.2)
 
     def undergo(self, index, event, copy):
-        is_blurred = self.bank.product == "postgres" and event.kind in ("disk", "dump")
+        # The log of a former primary proves no more than that of a copied disk, so only the marker can judge.
+        has_only_marker = event.kind in ("disk", "dump") or (event.kind == "return" and event.loses)
+        is_blurred = self.bank.product == "postgres" and has_only_marker
         if is_blurred:
             # Some commits must be so late that the list has no excuse for calling them unclear.
             time.sleep(max(0, copy.times[1] + MARGIN + 0.3 - time.time()))
