@@ -410,14 +410,15 @@ fn a_folder_that_is_created_from_a_stopped_node_grows_into_a_cluster() {
         let old: Arc<dyn Disk> = Arc::new(world.disks[&1].mount());
         let found = read_folder(&old, &options(NodeId(1), &[])).unwrap();
         assert!(found.tail.is_empty() && found.snapshot.is_some());
-        let mut state = TestMachine::decode(found.sections).unwrap();
+        let sections = found.sections.into_iter().map(|(id, body)| verdict_raft_log::Section::new(id, || body).into());
+        let mut state = TestMachine::decode(sections.collect()).unwrap();
         state.extend(found.entries);
 
         world.founders = vec![NodeId(2)];
         let new: Arc<dyn Disk> = Arc::new(world.disks.entry(2).or_default().mount());
         let (identity, options) = (Identity::new([7; 16], 1 << 50), options(NodeId(2), &world.founders));
         let create =
-            || create_folder(&new, &options, identity, 1 << 50, TestMachine::encode(state.clone()), &ids(&[1]));
+            || create_folder(&new, &options, identity, 1 << 50, crate::support::sections_of(&state), &ids(&[1]));
         create().unwrap();
         assert_eq!(create().unwrap_err().kind(), std::io::ErrorKind::AlreadyExists);
         world.start(&[2, 3, 4]).await;

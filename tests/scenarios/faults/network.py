@@ -85,7 +85,7 @@ def cut(host, others):
 
 @contextlib.contextmanager
 def narrow(*hosts, rate):
-    """Limits the bandwidth of each host in both directions. As in many routers, the queue is long enough for an election."""
+    """Limits the bandwidth of each host in both directions. As in many routers, the queue can outlast an election."""
     ends = [end for host in hosts for end in [(host, "wire"), (HUB, host.link)]]
     for host, device in ends:
         host.tc(f"qdisc add dev {device} root tbf rate {rate} burst 16k latency 1s")

@@ -14,6 +14,9 @@ const SERVER: &str = "/*!80000 @@server_uuid */ /*M! @@server_id */";
 /// The upper bits of this counter are the time at which the server started.
 const STARTED: &str = "UUID_SHORT() >> 24";
 
+/// Those of the statement in [`read_with`].
+type Columns = (String, String, String, Option<u64>, String, u64, bool);
+
 pub(super) struct Found {
     pub(super) identity: Identity,
     /// Without a position.
@@ -39,7 +42,7 @@ pub(super) async fn read_with(connection: &mut Conn, is_empty: &str) -> Result<F
         "SELECT {SERVER}, @@read_only, @@innodb_read_only, ({created}), {}, {STARTED}, {is_empty}",
         location::SERVER
     );
-    let row: Option<(String, String, String, Option<u64>, String, u64, bool)> = connection.query_first(query).await?;
+    let row: Option<Columns> = connection.query_first(query).await?;
     let (system, read_only, innodb_read_only, created, name, started, is_empty) = row.unwrap_or_default();
     let identity = Identity { system, timeline: created.map(|at| at.to_string()).unwrap_or_default() };
     let any_table = format!("SELECT 1 {tables} LIMIT 1");

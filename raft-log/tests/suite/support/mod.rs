@@ -44,6 +44,20 @@ pub const UNREADABLE_IN_SNAPSHOT: &str = "a section of a newer format";
 
 const SECTION_ENTRIES: usize = 50;
 
+pub fn sections_of(snapshot: &Applied) -> Vec<Section> {
+    let sections = snapshot.chunks(SECTION_ENTRIES).map(|entries| {
+        let entries = entries.to_vec();
+        let last = entries.last().unwrap().0.index;
+        let sealed = entries.len() == SECTION_ENTRIES;
+        let id = if sealed { format!("sealed-{last}") } else { format!("open-{last}") };
+        Section::new(id, move || {
+            let rows: Vec<(Position, Vec<u8>)> = entries.into_iter().map(|(at, entry)| (at, entry.to_vec())).collect();
+            postcard::to_vec(&rows).unwrap().into()
+        })
+    });
+    sections.collect()
+}
+
 impl StateMachine for TestMachine {
     type Snapshot = Applied;
     type Decoded = Applied;
@@ -66,18 +80,7 @@ impl StateMachine for TestMachine {
     }
 
     fn encode(snapshot: Applied) -> Vec<SectionInPieces> {
-        let sections = snapshot.chunks(SECTION_ENTRIES).map(|entries| {
-            let entries = entries.to_vec();
-            let last = entries.last().unwrap().0.index;
-            let sealed = entries.len() == SECTION_ENTRIES;
-            let id = if sealed { format!("sealed-{last}") } else { format!("open-{last}") };
-            Section::new(id, move || {
-                let rows: Vec<(Position, Vec<u8>)> =
-                    entries.into_iter().map(|(at, entry)| (at, entry.to_vec())).collect();
-                postcard::to_vec(&rows).unwrap().into()
-            })
-        });
-        sections.map(SectionInPieces::from).collect()
+        sections_of(&snapshot).into_iter().map(SectionInPieces::from).collect()
     }
 
     fn decode(sections: Vec<SectionInPieces>) -> io::Result<Applied> {

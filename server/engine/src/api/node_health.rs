@@ -82,11 +82,12 @@ impl ApiContext {
             let problems = if problems.is_empty() { "there are too few nodes".to_owned() } else { problems.join(", ") };
             return Err(format!("without it there is no majority: {problems}"));
         }
-        let can_be_elected = |(candidate, reached): (&NodeId, &Vec<u64>)| {
+        // Any of them may be elected, and must then commit without those that are not fit.
+        let can_lead = |(candidate, reached): (&NodeId, &Vec<u64>)| {
             let voters = remaining.iter().filter(|voter| *voter == candidate || reached.contains(&voter.0));
             roster.is_majority(&voters.copied().collect())
         };
-        if node == own && !fit.iter().any(can_be_elected) {
+        if node == own && !fit.iter().all(can_lead) {
             return Err("it leads, and the other nodes do not reach each other to elect a successor".to_owned());
         }
         resources

@@ -1,6 +1,13 @@
 //! How long the other nodes take to reply.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -10,9 +17,12 @@ use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
 
 use super::{DISK_LATENCY, GrpcPeers};
 
-/// The shortest round trip of an append or heartbeat to each peer. Longer ones may have waited for a disk.
 #[derive(Debug, Default)]
-pub(super) struct RoundTrips(Mutex<BTreeMap<NodeId, Duration>>);
+pub(super) struct RoundTrips {
+    /// Of an append or heartbeat to each peer. Longer ones may have waited for a disk.
+    shortest: Mutex<BTreeMap<NodeId, Duration>>,
+    has_sent_piece: AtomicBool,
+}
 
 /// Records the round trips of the log's messages.
 pub(crate) struct TimedLink {
@@ -33,8 +43,10 @@ impl PeerLink for TimedLink {
             let reply = self.link.call(to, kind, body, within).await?;
             if kind == MessageKind::Append {
                 let took = began.elapsed();
-                let mut shortest = self.peers.round_trips.0.lock();
+                let mut shortest = self.peers.round_trips.shortest.lock();
                 shortest.entry(to).and_modify(|shortest| *shortest = took.min(*shortest)).or_insert(took);
+            } else if kind == MessageKind::Piece {
+                self.peers.round_trips.has_sent_piece.store(true, Relaxed);
             }
             Ok(reply)
         })
@@ -44,10 +56,15 @@ impl PeerLink for TimedLink {
 impl GrpcPeers {
     /// How long this leader has needed to hear from a majority, at best, since the last call. None if it has not heard.
     pub(crate) fn take_round_trip(&self) -> Option<Duration> {
-        let (mut shortest, voters) = (std::mem::take(&mut *self.round_trips.0.lock()), self.roster.voters());
+        let (mut shortest, voters) = (std::mem::take(&mut *self.round_trips.shortest.lock()), self.roster.voters());
         let mut times: Vec<Duration> = voters.iter().filter_map(|voter| shortest.remove(voter)).collect();
         times.sort_unstable();
         times.get((voters.len() / 2).checked_sub(1)?).copied()
+    }
+
+    /// Whether a piece of a large message has arrived at a peer since the last call.
+    pub(crate) fn take_sent_piece(&self) -> bool {
+        self.round_trips.has_sent_piece.swap(false, Relaxed)
     }
 
     /// How long this node would need as the leader. Returns `within` if it needs longer.

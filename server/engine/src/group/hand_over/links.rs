@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use verdict_raft_log::Position;
 
 use super::{ASK_PEERS_EVERY, Reach, transfer};
 
@@ -17,13 +18,16 @@ const FAST_LINKS: &str = "(fast links)";
 pub(super) struct LinkWatch {
     slow_checks: u32,
     asked_at: Option<Instant>,
+    /// At the last check.
+    applied: Option<Position>,
 }
 
 impl LinkWatch {
     /// `lateness` is how long this task has waited for a processor. Under overload, the next leader would be as slow.
     pub(super) async fn check(&mut self, reach: &Reach, lateness: Duration) {
         let is_slow = |took: &Duration| *took >= reach.election_min / 2 && *took > lateness * FASTER_BY;
-        let Some(own) = reach.peers.take_round_trip().filter(is_slow).filter(|_| reach.group.leads()) else {
+        let may_hand_over = !self.is_sending_large_entry(reach) && reach.group.leads();
+        let Some(own) = reach.peers.take_round_trip().filter(is_slow).filter(|_| may_hand_over) else {
             self.slow_checks = 0;
             return;
         };
@@ -32,6 +36,13 @@ impl LinkWatch {
             self.asked_at = Some(Instant::now());
             hand_over(reach, own).await;
         }
+    }
+
+    /// Its pieces make the links look slow. A handover would drop it, and the next leader would begin again at the first byte.
+    fn is_sending_large_entry(&mut self, reach: &Reach) -> bool {
+        let applied = reach.replica.status().applied;
+        let stands_still = std::mem::replace(&mut self.applied, applied) == applied;
+        reach.peers.take_sent_piece() && stands_still
     }
 }
 
