@@ -11,7 +11,7 @@ use super::{Services, wire};
 #[derive(Clone, Debug, Default)]
 pub struct NodeStats {
     pub leads: bool,
-    /// Whether this node hears from a leader, or leads and hears from a majority.
+    /// Whether this node is in contact with a leader, or as the leader with a majority.
     pub has_leader: bool,
     /// Whether this node can serve clients, itself or through the leader.
     pub is_serving: bool,

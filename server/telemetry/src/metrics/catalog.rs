@@ -91,7 +91,7 @@ pub const METRICS: &[Metric] = &[
     histogram("snapshot_seconds", &[], "Time to store the files of a snapshot"),
     gauge("applied_index", &[], "Index of the last log entry that this node has applied"),
     gauge("leads", &[], "1 if this node is the leader"),
-    gauge("has_leader", &[], "1 if this node hears from a leader, or leads a majority"),
+    gauge("has_leader", &[], "1 if this node is in contact with a leader, or leads a majority"),
     gauge("serving", &[], "1 if this node can serve clients, itself or through the leader"),
     gauge("follower_late_seconds", &["follower"], "How long a follower is silent or lacks an entry; 0 below 2 s"),
     gauge("history_stopped", &[], "1 while this node cannot write its history of ended transactions"),
