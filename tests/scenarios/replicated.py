@@ -197,6 +197,7 @@ class MariaDb(Replicated):
         "SLAVE",
     )
     wait = "SELECT MASTER_POS_WAIT('{}', {}, 60)"
+    replica_errors = "SHOW SLAVE STATUS"
     settings = ("log-bin=log", "log-slave-updates", "sync-binlog=1")
     client_program, dump_program = "mariadb", "mariadb-dump"
 
@@ -283,7 +284,7 @@ class MariaDb(Replicated):
 
     def catch_up(self, replica):
         ((waited,),) = self.sql(replica, self.wait.format(*self.sql(self.primary, self.status)[0]))
-        assert waited is not None and waited >= 0, self.sql(replica, f"SHOW {self.replica} STATUS")
+        assert waited is not None and waited >= 0, self.sql(replica, self.replica_errors)
 
     def cut_off(self, replica):
         self.sql(replica, f"STOP {self.replica}")
@@ -331,6 +332,7 @@ class Mysql(MariaDb):
         "REPLICA",
     )
     wait = "SELECT SOURCE_POS_WAIT('{}', {}, 60)"
+    replica_errors = "SELECT last_error_message FROM performance_schema.replication_applier_status_by_worker"
     settings = ("log-bin=log", "gtid-mode=OFF")
     client_program, dump_program = (f"{ROOT}/target/servers/mysql/bin/{it}" for it in ("mysql", "mysqldump"))
 

@@ -183,12 +183,17 @@ class WithoutAMarker(Marked):
         dump, key = self.dump("--table=public.*"), self.transfer_and_wait()
         self.load(dump)
         self.wait_for_losses(set(), {key})
+        (repaired,) = self.ask("resource", "losses")["transactions"]
         self.confirm()
         self.follow_advice()
 
         self.bank.run("pg_restore", "--clean", "--no-owner", "--no-acl", input=self.dump())
         self.sql("GRANT ALL ON moved TO app")
-        wait_for("the commits are unclear", lambda: self.metric("lost_commits") == 3)
+        wait_for("the commits are unclear", lambda: self.metric("lost_commits") == 2)
+        # Nothing shows the age of this dump, so it may lack the repair too.
+        (bank,) = self.ask("resource", "losses")["databases"]
+        periods = [(it["first_ms"], it["last_ms"]) for it in bank["unclear_periods"]]
+        self.assertEqual(periods, [(repaired["decided_ms"], repaired["decided_ms"])])
         self.confirm()
         self.transfer_and_wait()
         loaded = self.sql(MARKER)

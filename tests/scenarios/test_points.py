@@ -71,8 +71,10 @@ class Points(points.Points):
 
         def listed():
             transactions = self.ask("resource", "losses")["transactions"]
+            # The writers enlist in any order.
             return {
-                it["xid"]: [[each["resource"] for each in it[key]] for key in ("lost", "kept")] for it in transactions
+                it["xid"]: [sorted(each["resource"] for each in it[key]) for key in ("lost", "kept")]
+                for it in transactions
             }
 
         with contextlib.suppress(AssertionError):
@@ -97,7 +99,7 @@ class Points(points.Points):
         print(f"pauses: median {statistics.median(pauses)} ms, longest {max(pauses)} ms")
         undone = moved(self.urls["bank"]) - moved(copies["bank"])
         self.switch_to(copies)
-        self.wait_for_list({xid: [list(copies), []] for xid in undone})
+        self.wait_for_list({xid: [sorted(copies), []] for xid in undone})
 
     @only_in_full
     def test_a_leader_that_dies_during_the_pause_costs_an_attempt_and_no_commit(self):
