@@ -28,8 +28,6 @@ use crate::{LinkError, MessageKind, NodeId, PeerLink, Roster};
 
 /// How often the message is sent to a peer that does not reply: a single one may be lost.
 const ATTEMPTS: u32 = 3;
-/// For how many election timeouts the log is kept for peers while none of them replies.
-const SILENT_ELECTIONS: u32 = 5;
 
 /// How far each peer's log is known to have been durable since this process started. A follower acknowledges entries to
 /// the leader, and the leader's messages contain how far its own log is flushed.
@@ -85,13 +83,8 @@ impl PeerLogs {
     }
 
     /// For each peer that has replied within `span`, the index of the first entry that it lacks.
-    ///
-    /// During an election nobody replies, and the next commit may need a peer that is behind. A purge would make that commit
-    /// wait for a snapshot. So a short silence of all peers does not count.
     pub(crate) fn needed_entries(&self, span: Duration) -> Vec<u64> {
-        let latest = self.replied_at.lock().values().max().copied();
-        let now = latest.filter(|at| at.elapsed() <= span * SILENT_ELECTIONS).unwrap_or_else(Instant::now);
-        let is_active = |peer: &NodeId| self.last_reply(*peer).is_some_and(|at| at + span >= now);
+        let is_active = |peer: &NodeId| self.last_reply(*peer).is_some_and(|at| at.elapsed() <= span);
         self.durable.lock().iter().filter(|(peer, _)| is_active(peer)).map(|(_, log)| log.up_to.index + 1).collect()
     }
 

@@ -160,7 +160,7 @@ impl Database {
     async fn end_detached(&self, name: BranchName, outcome: Outcome) -> Result<(), Error> {
         let mut connection = self.connect().await?;
         let end = XaName::new(&self.resource, name).end_statement(outcome);
-        let statements = format!("{}; {end}", set_up(&connection));
+        let statements = format!("{}, {FAIL_IF_READ_ONLY}; {end}", set_up(&connection));
         connection.run(&statements).await
     }
 
@@ -245,6 +245,9 @@ impl Database {
 fn set_up(connection: &Conn) -> &'static str {
     if connection.opts().pool_opts().reset_connection() { SET_UP_SESSION } else { "SET autocommit = 1" }
 }
+
+/// A part of SET. [`Finisher::finish_branch`] then reports why the branch must wait.
+const FAIL_IF_READ_ONLY: &str = "autocommit = IF(@@read_only, 'read_only', 'ON')";
 
 const MISSING_TABLE: &str = "is missing, or this user may not read it: run the SQL that `verdict schema mariadb transactions \
     --grant USER` prints as the database's administrator";

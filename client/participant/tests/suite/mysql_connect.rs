@@ -151,3 +151,36 @@ async fn on_mysql_a_hung_session_is_killed_only_if_it_holds_its_branch() {
         assert_eq!((server.prepared().await, hung.ping().await.is_ok()), (0, detaches));
     }
 }
+
+#[tokio::test]
+#[ignore = "needs MySQL"]
+async fn no_branch_is_ended_on_a_read_only_mysql() {
+    let server = MariaDb::start_as(Product::Mysql, &[], |_| {}).await;
+    let url = format!("{}?ssl-ca={}", server.url("root", "bank"), server.file("data/ca.pem"));
+    let database = Database::at("bank".try_into().unwrap(), &url, 2).unwrap();
+    database.probe().await.unwrap();
+    let xid = Xid::new(LogTime::from_millis(1_700_000_000_000), 7, 9);
+    let name = BranchName { cluster: ClusterId([0; 16]), branch: BranchId { xid, number: 1 } };
+    let key = format!("X'{:032}{}', X'00000001{}'", 0, hex::encode(xid.as_bytes()), hex::encode("bank"));
+    let (xa, mut root) = (format!("{key}, 1448232020"), server.root("bank").await);
+    let row = format!("INSERT INTO verdict_branches (gtrid, bqual, connection_id) VALUES ({key}, 0)");
+    root.query_drop(format!("XA START {xa}; {row}; XA END {xa}; XA PREPARE {xa}")).await.unwrap();
+    // The vote of a branch that has left its session.
+    let detached = b"0@server";
+
+    root.query_drop("SET GLOBAL read_only = 1").await.unwrap();
+    for evidence in [&detached[..], &[]] {
+        for outcome in [Outcome::Committed, Outcome::Aborted] {
+            let error = database.finish(name, outcome, evidence).await.unwrap_err();
+            assert!(error.to_string().contains("the server is read_only"), "{error}");
+        }
+    }
+    assert_eq!(server.prepared().await, 1);
+
+    root.query_drop("SET GLOBAL read_only = 0").await.unwrap();
+    let listings = "SHOW GLOBAL STATUS LIKE 'Com_xa_recover'";
+    let before: Option<(String, u64)> = root.query_first(listings).await.unwrap();
+    assert_eq!(database.finish(name, Outcome::Committed, detached).await.unwrap(), Finished::Done);
+    assert_eq!(root.query_first(listings).await.unwrap(), before, "one packet has ended it");
+    assert_eq!(server.prepared().await, 0);
+}

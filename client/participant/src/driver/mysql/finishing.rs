@@ -22,9 +22,7 @@ use super::{
     errors::{BACKUP_ADVICE, unavailable},
     evidence::{EvidenceTable, Holder, RowStatus, uptime},
     name::{XaName, branch_of},
-    statements::{
-        XaReply, detaches_prepared_branches, end_branch, ending_state, is_active, is_connected, kill_session,
-    },
+    statements::{XaReply, end_branch, ending_settings, ending_state, is_active, is_connected, kill_session},
 };
 use crate::{
     driver::{Connection as _, Row},
@@ -124,7 +122,13 @@ impl<D: Driver> Finisher<'_, D> {
                 "a session is preparing or ending it, in the state {state:?}{BACKUP_ADVICE}"
             )));
         }
-        if !detaches_prepared_branches(connection).await? {
+        let settings = ending_settings(connection).await?;
+        // MySQL ends a branch despite `read_only`. The new primary ends it too, and the former one stops replicating at that
+        // statement. So the branch waits for a server that takes writes.
+        if settings.is_read_only {
+            return Err(NotAnswered::unavailable(format!("{}: the server is read_only", self.resource)));
+        }
+        if !settings.detaches {
             let unreadable = |error| unavailable("can't read which session holds it", error);
             let holder = table.holder(connection, &xa_name).await.map_err(unreadable)?;
             if let Some(Holder { connection: id, held, is_current: true, .. }) = holder {

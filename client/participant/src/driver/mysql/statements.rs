@@ -30,11 +30,19 @@ pub(crate) async fn end_branch<C: MysqlConnection>(
     }
 }
 
-/// Whether the server releases a branch from its session when it is prepared. A server without the setting does not.
-pub(crate) async fn detaches_prepared_branches<C: MysqlConnection>(connection: &mut C) -> Result<bool, NotAnswered> {
-    let rows = connection.rows("SHOW GLOBAL VARIABLES LIKE 'xa_detach_on_prepare'").await;
+/// The settings that decide whether another session may end a prepared branch.
+pub(crate) struct EndingSettings {
+    /// Whether the server releases a branch from its session when it is prepared. A server without the setting does not.
+    pub(crate) detaches: bool,
+    pub(crate) is_read_only: bool,
+}
+
+pub(crate) async fn ending_settings<C: MysqlConnection>(connection: &mut C) -> Result<EndingSettings, NotAnswered> {
+    let rows =
+        connection.rows("SHOW GLOBAL VARIABLES WHERE Variable_name IN ('xa_detach_on_prepare', 'read_only')").await;
     let rows = rows.map_err(|error| unavailable("can't read the server's settings", error))?;
-    Ok(rows.first().and_then(|row| row.get(1)) == Some("ON"))
+    let is_on = |name| rows.iter().any(|row| row.get(0) == Some(name) && row.get(1) != Some("OFF"));
+    Ok(EndingSettings { detaches: is_on("xa_detach_on_prepare"), is_read_only: is_on("read_only") })
 }
 
 /// Whether the server lists a session. It does until the session has released everything. Sessions of other users are
