@@ -6,20 +6,23 @@
 //!
 //! Further snapshots in between limit what a restart has to apply again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::future::join;
 use openraft_rt::watch::WatchReceiver;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::running::Running;
 use super::state_machine::StateMachine;
+use crate::NodeId;
 
 /// A restart applies about this many bytes of the log, unless snapshots are expensive.
 const REPLAY_BYTES: u64 = 2 << 20;
 /// Snapshots write at most this many times as much as the log does.
 const MAX_AMPLIFICATION: u64 = 2;
+/// For how many election timeouts a follower that is catching up may be silent, and still finds its entries.
+const SILENT_TIMEOUTS: u32 = 5;
 
 /// A place in the log. There is one each time it has grown by [`crate::Options::snapshot_bytes`].
 #[derive(Clone, Copy)]
@@ -36,13 +39,20 @@ struct Compaction<'a, M: StateMachine> {
     marks: Mutex<VecDeque<Mark>>,
     /// The number of entries that Raft was asked to purge. It may do so later.
     requested: Mutex<u64>,
+    /// Since when each follower needs entries that are due to be purged.
+    behind_since: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 /// Never returns while the replica exists.
 pub(crate) async fn bound_log<M: StateMachine>(running: &Running<M>) {
     let covered = running.snapshots.current().and_then(|(meta, _)| meta.last_log_id);
     let first = Mark { entries: covered.map_or(0, |last| last.index + 1), bytes: 0 };
-    let compaction = Compaction { running, marks: Mutex::new([first].into()), requested: Mutex::new(0) };
+    let compaction = Compaction {
+        running,
+        marks: Mutex::new([first].into()),
+        requested: Mutex::new(0),
+        behind_since: Mutex::default(),
+    };
     let purging = async {
         loop {
             sleep(running.options.heartbeat).await;
@@ -91,7 +101,7 @@ impl<M: StateMachine> Compaction<'_, M> {
             return;
         }
         let overdue = self.overdue_entries().min(wanted);
-        let entries = self.first_needed(purged).map_or(wanted, |needed| needed.clamp(overdue, wanted));
+        let entries = self.first_needed(purged, wanted).map_or(wanted, |needed| needed.clamp(overdue, wanted));
         // Each purge costs a sync, and only whole files are freed.
         let is_batch = entries >= purged + (options.keep_entries / 4).max(1);
         let passes_mark = self.marks.lock().iter().any(|mark| purged < mark.entries && mark.entries <= entries);
@@ -104,10 +114,26 @@ impl<M: StateMachine> Compaction<'_, M> {
     }
 
     /// The index of the first entry that a peer still needs, and that is in the log.
-    fn first_needed(&self, purged: u64) -> Option<u64> {
-        let Running { options, snapshots, peer_logs, .. } = self.running;
-        let needed = [snapshots.loans.needed_entries(), peer_logs.needed_entries(options.election_max)].concat();
+    fn first_needed(&self, purged: u64, wanted: u64) -> Option<u64> {
+        let needed = [self.running.snapshots.loans.needed_entries(), self.needed_by_followers(wanted)].concat();
         needed.into_iter().filter(|index| *index >= purged).min()
+    }
+
+    /// For each live follower that lacks entries before `wanted`, the index of the first one.
+    ///
+    /// A lost message or an election silences a follower for a moment, and the next commit may need it. After a purge, that
+    /// commit would wait for a snapshot. So a follower that has replied while it was behind gets more time.
+    fn needed_by_followers(&self, wanted: u64) -> Vec<u64> {
+        let mut needs = self.running.peer_logs.needs();
+        needs.retain(|need| need.next < wanted);
+        let mut behind_since = self.behind_since.lock();
+        behind_since.retain(|peer, _| needs.iter().any(|need| need.peer == *peer));
+        needs.retain(|need| {
+            let is_catching_up = need.replied_at > *behind_since.entry(need.peer).or_insert_with(Instant::now);
+            let timeouts = if is_catching_up { SILENT_TIMEOUTS } else { 1 };
+            need.replied_at.elapsed() <= self.running.options.election_max * timeouts
+        });
+        needs.into_iter().map(|need| need.next).collect()
     }
 
     /// The number of entries that are purged although a peer needs them, because the disk must not fill.

@@ -56,6 +56,14 @@ struct PeerLog {
     received_at: Instant,
 }
 
+#[derive(Debug)]
+pub(crate) struct Need {
+    pub(crate) peer: NodeId,
+    /// The index of the first entry that it lacks.
+    pub(crate) next: u64,
+    pub(crate) replied_at: Instant,
+}
+
 impl PeerLogs {
     /// The highest entry counts, so a late or repeated message changes nothing, nor does one of a former leader.
     pub(crate) fn record(&self, peer: NodeId, up_to: LogId, under: LeaderId) {
@@ -82,10 +90,12 @@ impl PeerLogs {
         self.appended_at.lock().get(&peer).copied()
     }
 
-    /// For each peer that has replied within `span`, the index of the first entry that it lacks.
-    pub(crate) fn needed_entries(&self, span: Duration) -> Vec<u64> {
-        let is_active = |peer: &NodeId| self.last_reply(*peer).is_some_and(|at| at.elapsed() <= span);
-        self.durable.lock().iter().filter(|(peer, _)| is_active(peer)).map(|(_, log)| log.up_to.index + 1).collect()
+    /// For each peer that has replied to an append, what it lacks.
+    pub(crate) fn needs(&self) -> Vec<Need> {
+        let need = |(&peer, log): (&NodeId, &PeerLog)| {
+            Some(Need { peer, next: log.up_to.index + 1, replied_at: self.last_reply(peer)? })
+        };
+        self.durable.lock().iter().filter_map(need).collect()
     }
 
     pub(crate) fn set_silenced(&self, leadership: Option<Vote>) {
