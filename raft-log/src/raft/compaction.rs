@@ -39,7 +39,7 @@ struct Compaction<'a, M: StateMachine> {
     marks: Mutex<VecDeque<Mark>>,
     /// The number of entries that Raft was asked to purge. It may do so later.
     requested: Mutex<u64>,
-    /// Since when each follower needs entries that are due to be purged.
+    /// Since when each follower lacks entries that a purge may remove.
     behind_since: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
@@ -91,17 +91,22 @@ impl<M: StateMachine> Compaction<'_, M> {
     }
 
     async fn purge(&self) {
-        let Running { options, raft, store, .. } = self.running;
+        let Running { options, raft, store, snapshots, .. } = self.running;
         let purged = store.purged().map_or(0, |last| last.index + 1).max(*self.requested.lock());
         let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |last| last.index + 1);
         // One mark behind, so that slightly slow followers still find their entries.
         let by_bytes = self.marks.lock().iter().rev().nth(1).map_or(0, |mark| mark.entries).min(covered);
         let wanted = by_bytes.max(covered.saturating_sub(options.keep_entries));
+        // Also while nothing is due: the next snapshot may come amid a follower's silence.
+        let end = store.last().map_or(0, |last| last.index + 1);
+        let of_followers = self.needed_by_followers(wanted.max(end.saturating_sub(options.keep_entries)));
         if wanted <= purged {
             return;
         }
         let overdue = self.overdue_entries().min(wanted);
-        let entries = self.first_needed(purged, wanted).map_or(wanted, |needed| needed.clamp(overdue, wanted));
+        let needed = [snapshots.loans.needed_entries(), of_followers].concat();
+        let first_needed = needed.into_iter().filter(|index| *index >= purged).min();
+        let entries = first_needed.map_or(wanted, |needed| needed.clamp(overdue, wanted));
         // Each purge costs a sync, and only whole files are freed.
         let is_batch = entries >= purged + (options.keep_entries / 4).max(1);
         let passes_mark = self.marks.lock().iter().any(|mark| purged < mark.entries && mark.entries <= entries);
@@ -113,19 +118,13 @@ impl<M: StateMachine> Compaction<'_, M> {
         }
     }
 
-    /// The index of the first entry that a peer still needs, and that is in the log.
-    fn first_needed(&self, purged: u64, wanted: u64) -> Option<u64> {
-        let needed = [self.running.snapshots.loans.needed_entries(), self.needed_by_followers(wanted)].concat();
-        needed.into_iter().filter(|index| *index >= purged).min()
-    }
-
-    /// For each live follower that lacks entries before `wanted`, the index of the first one.
+    /// For each live follower that lacks entries before `kept_from`, the index of the first one.
     ///
     /// A lost message or an election silences a follower for a moment, and the next commit may need it. After a purge, that
     /// commit would wait for a snapshot. So a follower that has replied while it was behind gets more time.
-    fn needed_by_followers(&self, wanted: u64) -> Vec<u64> {
+    fn needed_by_followers(&self, kept_from: u64) -> Vec<u64> {
         let mut needs = self.running.peer_logs.needs();
-        needs.retain(|need| need.next < wanted);
+        needs.retain(|need| need.next < kept_from);
         let mut behind_since = self.behind_since.lock();
         behind_since.retain(|peer, _| needs.iter().any(|need| need.peer == *peer));
         needs.retain(|need| {
