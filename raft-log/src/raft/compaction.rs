@@ -6,23 +6,21 @@
 //!
 //! Further snapshots in between limit what a restart has to apply again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use futures_util::future::join;
 use openraft_rt::watch::WatchReceiver;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
+use super::late_followers::LateFollowers;
 use super::running::Running;
 use super::state_machine::StateMachine;
-use crate::NodeId;
 
 /// A restart applies about this many bytes of the log, unless snapshots are expensive.
 const REPLAY_BYTES: u64 = 2 << 20;
 /// Snapshots write at most this many times as much as the log does.
 const MAX_AMPLIFICATION: u64 = 2;
-/// For how many election timeouts a follower that is catching up may be silent, and still finds its entries.
-const SILENT_TIMEOUTS: u32 = 5;
 
 /// A place in the log. There is one each time it has grown by [`crate::Options::snapshot_bytes`].
 #[derive(Clone, Copy)]
@@ -39,8 +37,7 @@ struct Compaction<'a, M: StateMachine> {
     marks: Mutex<VecDeque<Mark>>,
     /// The number of entries that Raft was asked to purge. It may do so later.
     requested: Mutex<u64>,
-    /// Since when each follower lacks entries that a purge may remove.
-    behind_since: Mutex<BTreeMap<NodeId, Instant>>,
+    late_followers: Mutex<LateFollowers>,
 }
 
 /// Never returns while the replica exists.
@@ -51,7 +48,7 @@ pub(crate) async fn bound_log<M: StateMachine>(running: &Running<M>) {
         running,
         marks: Mutex::new([first].into()),
         requested: Mutex::new(0),
-        behind_since: Mutex::default(),
+        late_followers: Mutex::default(),
     };
     let purging = async {
         loop {
@@ -91,7 +88,7 @@ impl<M: StateMachine> Compaction<'_, M> {
     }
 
     async fn purge(&self) {
-        let Running { options, raft, store, snapshots, .. } = self.running;
+        let Running { options, raft, store, snapshots, peer_logs, .. } = self.running;
         let purged = store.purged().map_or(0, |last| last.index + 1).max(*self.requested.lock());
         let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |last| last.index + 1);
         // One mark behind, so that slightly slow followers still find their entries.
@@ -99,7 +96,9 @@ impl<M: StateMachine> Compaction<'_, M> {
         let wanted = by_bytes.max(covered.saturating_sub(options.keep_entries));
         // Also while nothing is due: the next snapshot may come amid a follower's silence.
         let end = store.last().map_or(0, |last| last.index + 1);
-        let of_followers = self.needed_by_followers(wanted.max(end.saturating_sub(options.keep_entries)));
+        let kept_from = wanted.max(end.saturating_sub(options.keep_entries));
+        let of_followers =
+            self.late_followers.lock().needed_entries(peer_logs.needs(), kept_from, options.election_max);
         if wanted <= purged {
             return;
         }
@@ -116,23 +115,6 @@ impl<M: StateMachine> Compaction<'_, M> {
             // Fails only if the replica has stopped; its status shows why.
             raft.trigger().purge_log(entries - 1).await.ok();
         }
-    }
-
-    /// For each live follower that lacks entries before `kept_from`, the index of the first one.
-    ///
-    /// A lost message or an election silences a follower for a moment, and the next commit may need it. After a purge, that
-    /// commit would wait for a snapshot. So a follower that has replied while it was behind gets more time.
-    fn needed_by_followers(&self, kept_from: u64) -> Vec<u64> {
-        let mut needs = self.running.peer_logs.needs();
-        needs.retain(|need| need.next < kept_from);
-        let mut behind_since = self.behind_since.lock();
-        behind_since.retain(|peer, _| needs.iter().any(|need| need.peer == *peer));
-        needs.retain(|need| {
-            let is_catching_up = need.replied_at > *behind_since.entry(need.peer).or_insert_with(Instant::now);
-            let timeouts = if is_catching_up { SILENT_TIMEOUTS } else { 1 };
-            need.replied_at.elapsed() <= self.running.options.election_max * timeouts
-        });
-        needs.into_iter().map(|need| need.next).collect()
     }
 
     /// The number of entries that are purged although a peer needs them, because the disk must not fill.

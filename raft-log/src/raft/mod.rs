@@ -25,6 +25,7 @@ mod heartbeats;
 mod hello;
 pub(crate) mod identity;
 mod join;
+mod late_followers;
 mod lifecycle;
 pub(crate) mod link;
 mod loans;
