@@ -125,6 +125,17 @@ pub(super) async fn a_follower_catches_up_over_a_narrow_link(mut random: StdRng)
         }
         assert!(now() - began < weather.bound(), "node {late} has not caught up under load, with {weather:?}");
     }
+    // These logs keep only four entries, so one lost message under load can make a further snapshot necessary.
+    let load_ended = now();
+    while weather.loss > 0.0 && !has_whole_log(&world, late).await {
+        assert!(now() - load_ended < weather.bound(), "node {late} has not got the whole log, with {weather:?}");
+        sleep(Duration::from_millis(100)).await;
+    }
     world.nodes[&other].kill();
     world.commit_in_time("the follower had caught up").await;
+}
+
+async fn has_whole_log(world: &World, follower: u64) -> bool {
+    let status = world.verdict.cluster_status().await.expect("a node answers");
+    status.nodes.iter().any(|node| node.node == follower && node.matched_index >= status.last_index)
 }
