@@ -67,6 +67,18 @@ impl EvidenceTable {
         Ok(or_missing(connection.query_first(query).await)?.unwrap_or_default())
     }
 
+    /// As [`Self::newest`], among the transactions that were born until this time.
+    pub(super) async fn newest_until(
+        &self,
+        connection: &mut Conn,
+        cluster: ClusterId,
+        until_ms: u64,
+    ) -> Result<String> {
+        let (rows, end) = (self.rows_of_cluster(cluster), format!("{}{:012x}", hex(cluster.0), until_ms + 1));
+        let query = format!("SELECT HEX(gtrid) {rows} AND gtrid < X'{end}' ORDER BY gtrid DESC LIMIT 1");
+        Ok(or_missing(connection.query_first(query).await)?.unwrap_or_default())
+    }
+
     /// The condition that the cluster has no rows.
     pub(super) fn is_empty(&self, cluster: ClusterId) -> String {
         format!("NOT EXISTS(SELECT 1 {})", self.rows_of_cluster(cluster))

@@ -7,7 +7,7 @@ use mysql_async::prelude::Queryable as _;
 use verdict_client::{BranchId, ClusterId, LogTime, Outcome, Xid, with_causes};
 use verdict_participant::{
     mysql::{Connector, Database, SCHEMA, Secret, pool, pool_with},
-    xa::{BranchName, Finished, XaDatabase as _},
+    xa::{BranchName, Finished, XaDatabase as _, failovers::Succession},
 };
 use verdict_testkit::{
     database_server::{DatabaseServer, Product, new_certificates},
@@ -183,4 +183,31 @@ async fn no_branch_is_ended_on_a_read_only_mysql() {
     assert_eq!(database.finish(name, Outcome::Committed, detached).await.unwrap(), Finished::Done);
     assert_eq!(root.query_first(listings).await.unwrap(), before, "one packet has ended it");
     assert_eq!(server.prepared().await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB"]
+async fn a_commit_after_the_load_of_a_dump_does_not_make_it_look_new() {
+    let (server, cluster) = (MariaDb::start().await, ClusterId([0; 16]));
+    let time = |seconds: u64| LogTime::from_millis(1_700_000_000_000 + seconds * 1_000);
+    let mut root = server.root("bank").await;
+    let mut sight_with_rows = async |seconds: [u64; 2]| {
+        let database = Database::at("bank".try_into().unwrap(), &server.url("root", "bank"), 2).unwrap();
+        database.probe().await.unwrap();
+        root.query_drop("DELETE FROM verdict_branches").await.unwrap();
+        for xid in seconds.map(|it| Xid::new(time(it), 7, 9)) {
+            let gtrid = format!("X'{:032}{}'", 0, hex::encode(xid.as_bytes()));
+            let row = format!("INSERT INTO verdict_branches (gtrid, bqual, connection_id) VALUES ({gtrid}, 'b', 0)");
+            root.query_drop(row).await.unwrap();
+        }
+        database.list_prepared(cluster, 1).await.unwrap();
+        (database.failovers().unwrap().last_mark().unwrap(), database)
+    };
+    let (former, _) = sight_with_rows([1, 5]).await;
+    let (present, database) = sight_with_rows([1, 9]).await;
+    let former = [former.clone(), former];
+    let succession =
+        Succession { cluster, former, former_since: time(0), former_until: time(6), present, has_lost: false };
+    let copy = database.failovers().unwrap().continuity(&succession).await.unwrap().copy;
+    assert_eq!(copy.map(|it| it.made_at), Some(time(1)));
 }

@@ -67,6 +67,20 @@ impl Database {
         *self.sighting.lock() = Some(Sighting { server, at, has_table, newest_row });
     }
 
+    /// Applications may commit to a copy before the agent sees it, and their rows would make it look new. So only rows from the
+    /// former server's time show its age.
+    async fn find_copy(&self, succession: &Succession) -> Result<Option<OlderCopy>, NotAnswered> {
+        let Succession { cluster, former_until, present, .. } = succession;
+        let newest = newest_birth(present);
+        if newest.is_none_or(|birth| birth <= *former_until) {
+            return Ok(newest.map(copy_from));
+        }
+        let (mut connection, table) = self.connect_to(present).await?;
+        let read = table.newest_until(&mut connection, *cluster, former_until.as_millis()).await;
+        let gtrid = hex::decode(read.map_err(|error| unavailable(UNREADABLE, error))?).unwrap_or_default();
+        Ok(birth(&gtrid).map(copy_from))
+    }
+
     async fn connect_to(&self, server: &ServerMark) -> Result<(Conn, EvidenceTable), NotAnswered> {
         let (mut connection, table) = self.working_connection().await?;
         let found = self.read_identity(&mut connection).await?;
@@ -80,10 +94,18 @@ fn newest_row(mark: &ServerMark) -> Option<(Vec<u8>, Duration)> {
     Some((hex::decode(key).ok()?, Duration::from_millis(age_ms.parse().ok()?)))
 }
 
-/// When the transaction of a mark's newest row began. A `gtrid` is the cluster's id and the xid.
+/// When the transaction of a mark's newest row began.
 fn newest_birth(mark: &ServerMark) -> Option<LogTime> {
-    let (key, _) = newest_row(mark)?;
-    Some(Xid::from_slice(key.last_chunk::<16>()?).ok()?.begun_at())
+    birth(&newest_row(mark)?.0)
+}
+
+/// A `gtrid` is the cluster's id and the xid.
+fn birth(gtrid: &[u8]) -> Option<LogTime> {
+    Some(Xid::from_slice(gtrid.last_chunk::<16>()?).ok()?.begun_at())
+}
+
+fn copy_from(made_at: LogTime) -> OlderCopy {
+    OlderCopy { made_at, stands_alone: true }
 }
 
 #[tonic::async_trait]
@@ -110,10 +132,9 @@ impl Failovers for Database {
 
     async fn continuity(&self, succession: &Succession) -> Result<Continuity, NotAnswered> {
         let Succession { former: [_, former], former_since, present, .. } = succession;
-        let copy = newest_birth(present).map(|made_at| OlderCopy { made_at, stands_alone: true });
         let Some((key, age)) = newest_row(former) else { return Ok(Continuity::default()) };
         if self.has_gone_back(former, present, *former_since) {
-            return Ok(Continuity { copy, ..Continuity::default() });
+            return Ok(Continuity { copy: newest_birth(present).map(copy_from), ..Continuity::default() });
         }
         let has_row = async {
             let (mut connection, table) = self.connect_to(&succession.present).await?;
@@ -121,7 +142,8 @@ impl Failovers for Database {
             Ok(!rows.map_err(|error| unavailable(UNREADABLE, error))?.is_empty())
         };
         let is_intact = key.is_empty() || with_timeout(has_row).await?;
-        let (is_blank, copy) = (!is_intact && copy.is_none(), copy.filter(|_| !is_intact));
+        let copy = if is_intact { None } else { with_timeout(self.find_copy(succession)).await? };
+        let is_blank = !is_intact && copy.is_none();
         Ok(Continuity { intact_before: is_intact.then_some(age), is_restart: is_intact, copy, is_blank })
     }
 
