@@ -31,6 +31,7 @@ class SickNodes(unittest.TestCase):
         cls.addClassCleanup(lambda: print(cls.site.logs(), file=sys.stderr))
 
     def setUp(self):
+        wait_for("the last test's entries have arrived", lambda: self.can_stop(self.site.leader()) == "yes", LIMIT)
         self.leader = self.site.leader()
         self.other, self.sick = self.site.others(self.leader)
         self.client = self.enterContext(verdict.Client(self.site.addresses, deadline=LIMIT))

@@ -36,6 +36,13 @@ pub enum CallError {
 }
 
 impl CallError {
+    /// Whether the last attempt ended without a reply, and not with an error.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_timeout(&self) -> bool {
+        matches!(self, Self::Unknown { last, .. } if last.code() == Code::DeadlineExceeded)
+    }
+
     pub(super) fn heuristic(text: &str) -> Self {
         Self::Refused { code: RefusalCode::Heuristic, text: text.to_owned() }
     }

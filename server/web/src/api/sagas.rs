@@ -20,6 +20,7 @@ use crate::common::{
 
 const DEFAULT_WAIT: Duration = Duration::from_secs(10);
 const MAX_WAIT: Duration = Duration::from_secs(300);
+const LARGE_STATUS_TIME: Duration = Duration::from_secs(30);
 
 pub(super) fn routes() -> [Route; 5] {
     [
@@ -172,11 +173,27 @@ async fn start(request: Request, input: NewSaga) -> Reply<SagaView> {
 }
 
 async fn find(request: Request, Find { key }: Find) -> Reply<SagaView> {
-    Ok(request.visitor.cluster.find_saga_details(key).await?.into())
+    let key = key.as_str();
+    read_status(request.visitor.cluster, |cluster| async move { cluster.find_saga_details(key).await }).await
 }
 
 async fn show(request: Request, _: Nothing) -> Reply<SagaView> {
-    Ok(request.visitor.cluster.saga_details(request.xid()?).await?.into())
+    let xid = request.xid()?;
+    read_status(request.visitor.cluster, |cluster| async move { cluster.saga_details(xid).await }).await
+}
+
+/// A status has the saga's payloads, so over a narrow link it may not arrive within a usual attempt. An outage must still be
+/// reported soon. So only a cluster that serves is asked again, with more time.
+async fn read_status<F>(cluster: Verdict, read: impl Fn(Verdict) -> F) -> Reply<SagaView>
+where
+    F: Future<Output = Result<SagaStatus, CallError>>,
+{
+    let status = read(cluster.clone()).await;
+    let is_late = status.as_ref().is_err_and(CallError::is_timeout);
+    if is_late && cluster.cluster_status().await.is_ok_and(|it| it.not_serving.is_none()) {
+        return Ok(read(cluster.with_more_time(LARGE_STATUS_TIME)).await?.into());
+    }
+    Ok(status?.into())
 }
 
 async fn cancel(request: Request, input: Rollback) -> Reply<SagaView> {
