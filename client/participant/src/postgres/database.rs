@@ -340,6 +340,11 @@ impl XaDatabase for Database {
         Ok(if is_kept { XaOutcome::Committed } else { ended })
     }
 
+    async fn has_lost_writes(&self, name: BranchName, evidence: &[u8]) -> Result<bool, NotAnswered> {
+        let Some(evidence) = Evidence::parse(evidence) else { return Ok(false) };
+        self.is_past_recovery(name, evidence).await
+    }
+
     fn is_ambiguous_evidence(&self, evidence: &[u8]) -> bool {
         Evidence::parse(evidence).is_some_and(|evidence| evidence.system.is_none())
     }

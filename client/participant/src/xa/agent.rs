@@ -231,6 +231,10 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
                     let by_name = self.database.xa_outcome(name, &[]).await?;
                     ended = if by_name == XaOutcome::Aborted { ended } else { by_name };
                 }
+                let seems_stray = (ended, outcome) == (XaOutcome::Committed, Outcome::Aborted);
+                if seems_stray && self.database.has_lost_writes(name, &request.payload).await? {
+                    ended = XaOutcome::Aborted;
+                }
                 settlement_from_evidence(name, outcome, ended)
             }
         }

@@ -346,6 +346,11 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// While this is set, old records of ended branches are not deleted: a restored cluster needs them.
     fn keep_evidence(&self, _keep: bool) {}
 
+    /// Whether a crash has cut the branch's writes off the log, so that its evidence may match a later transaction.
+    async fn has_lost_writes(&self, _name: BranchName, _evidence: &[u8]) -> Result<bool, NotAnswered> {
+        Ok(false)
+    }
+
     /// Whether this evidence may match a transaction of another database. The agent then uses it only at the expected one.
     fn is_ambiguous_evidence(&self, _evidence: &[u8]) -> bool {
         false

@@ -208,6 +208,40 @@ async fn a_branch_that_is_not_prepared_is_settled_by_its_transaction_number() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
+async fn a_number_that_is_used_again_after_a_crash_is_no_commit_by_hand() {
+    // Only a commit flushes the log.
+    let mut server = PostgresServer::start(&[PREPARES, &["wal_writer_delay=10s", "autovacuum=off"]].concat()).await;
+    server.database("bank").await;
+    let here = agent(&server).database().probe().await.unwrap();
+    let write = async |client| {
+        let work = "BEGIN; UPDATE account SET balance = balance - 1; \
+                    SELECT concat(pg_current_xact_id(), ' ', pg_current_wal_insert_lsn() - '0/0', '-', \
+                    (extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8)";
+        let found = texts(client, work).await[0].clone().unwrap();
+        let (number, stage) = found.split_once(' ').unwrap();
+        (number.to_owned(), format!("{number}@{here}+{stage}"))
+    };
+    let before = server.client("bank").await;
+    let (_, committed) = write(&before).await;
+    before.batch_execute("COMMIT").await.unwrap();
+    let (number, cut_off) = write(&before).await;
+    server.kill();
+    server.start_again().await;
+    let after = server.client("bank").await;
+    let (next, later) = write(&after).await;
+    after.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(next, number);
+
+    let agent = agent(&server);
+    let stray = Settlement::HeuristicCommit;
+    for (branch, evidence, expected) in [(1, cut_off, Settlement::Done), (2, committed, stray), (3, later, stray)] {
+        let told = agent.rollback(settle(a_branch(branch), &evidence)).await.unwrap();
+        assert_eq!(told.settlement, expected, "{evidence}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn the_agent_sees_only_branches_of_its_cluster_and_database() {
     let server = PostgresServer::start(PREPARES).await;
     server.database("bank").await;

@@ -173,6 +173,15 @@ impl Database {
         let is_committed = |trace: &Trace| trace.status == XaOutcome::Committed && !trace.is_prepared && is_kept(trace);
         Ok(present.timeline > origin.timeline && traces.first().is_some_and(is_committed))
     }
+
+    /// Whether an earlier process wrote the branch beyond the end of the log that this one has recovered. PostgreSQL then gives
+    /// its number to another transaction.
+    pub(super) async fn is_past_recovery(&self, name: BranchName, evidence: Evidence) -> Result<bool, NotAnswered> {
+        let Some(stage) = evidence.stage else { return Ok(false) };
+        let (Some(present), _) = self.trace(&[(name, evidence.xid8)]).await? else { return Ok(false) };
+        let is_of_earlier_process = stage.started_ms != present.started_ms;
+        Ok(is_of_earlier_process && present.recovery.end.is_some_and(|end| stage.position > end))
+    }
 }
 
 #[tonic::async_trait]
