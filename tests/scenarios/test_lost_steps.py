@@ -129,6 +129,24 @@ class LostSteps(Operated):
             list(pool.map(lambda handle: handle.approve(), handles))
         self.wait_for_list(dict.fromkeys(keys, ("waiting", [("debit", 1)], [])))
 
+    def test_no_signal_commits_a_saga_whose_service_is_unread_while_losses_are_listed(self):
+        self.begin()
+        self.assertTrue(self.saga("early").run())
+        dump = self.dump("debit")
+        self.assertTrue(self.saga("lost", "debit").run())
+        handle = self.saga("unread", "credit", "approval").start()
+        wait_for("its step is done", lambda: "unread" in self.books()[1])
+        time.sleep(ROUND)
+        self.stop("credit")
+        self.restore("debit", dump)
+        self.wait_for_list({"lost": ("committed", [("debit", 1)], [])})
+        refused = self.command("tx", "signal", "unread", "--approve")
+        self.assertNotEqual(refused.returncode, 0, refused)
+        self.assertIn(b"a restore may have undone an earlier step", refused.stderr)
+        self.start("credit")
+        handle.approve()
+        self.assertTrue(handle.wait())
+
     def test_a_saga_whose_step_is_undone_waits_and_the_repair_repeats_that_step(self):
         self.begin()
         self.assertTrue(self.saga("early").run())

@@ -35,7 +35,7 @@ pub(crate) enum ApiError {
          {branches}: call again, or see `verdict tx resolve`"
     )]
     SessionWaits { name: SessionName, xid: Xid, branches: String },
-    #[error("a service has lost an earlier step of this saga, and the leader still reviews it: call again")]
+    #[error("a restore may have undone an earlier step of this saga: call again, or see `verdict resource losses`")]
     StepIsLost,
     #[error("this node processes {limit} calls already: call again, or raise limits.calls")]
     TooManyCalls { limit: usize },

@@ -106,10 +106,15 @@ async fn check_service(group: &Group, saga: &Transaction, service: &ResourceName
     EarlierSteps::Lost
 }
 
-/// For a signal, which may be the saga's last vote. Returns false if a step is lost, and the ledger does not know that yet.
+/// For a signal, which may be the saga's last vote. Returns false if a step is or may be lost, and the ledger does not know that.
 pub(crate) async fn await_check_of_steps(group: &Group, xid: Xid) -> bool {
-    if !needs_check(group, xid) || check_earlier_steps(group, xid).await != EarlierSteps::Lost {
+    if !needs_check(group, xid) {
         return true;
+    }
+    match check_earlier_steps(group, xid).await {
+        EarlierSteps::Trusted => return true,
+        EarlierSteps::Unread(_) => return false,
+        EarlierSteps::Lost => {}
     }
     let is_safe = |ledger: &Ledger, _: &_| ledger.has_lost_step(xid) || ledger.outcome(xid).is_some();
     let listed = async {
