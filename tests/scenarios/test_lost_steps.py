@@ -140,9 +140,10 @@ class LostSteps(Operated):
         self.stop("credit")
         self.restore("debit", dump)
         self.wait_for_list({"lost": ("committed", [("debit", 1)], [])})
-        refused = self.command("tx", "signal", "unread", "--approve")
+        nodes = f"--node={','.join(self.addresses.values())}"
+        refused = subprocess.run([BINARY, "tx", "signal", "unread", "--approve", nodes], capture_output=True)
         self.assertNotEqual(refused.returncode, 0, refused)
-        self.assertIn(b"a restore may have undone an earlier step", refused.stderr)
+        self.assertIsNone(self.ask("tx", "show", "unread")["outcome"])
         self.start("credit")
         handle.approve()
         self.assertTrue(handle.wait())
