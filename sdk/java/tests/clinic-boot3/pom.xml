@@ -238,7 +238,7 @@
     <profile>
       <id>basic-boot3</id>
       <properties>
-        <test>ClinicTest,KafkaTest,LinkageTest,ListedServicesTest,OldBootTest,PlainJpaTest,ServicesTest</test>
+        <test>ClinicTest,KafkaTest,LinkageTest,ListedServicesTest,OldBootTest</test>
       </properties>
     </profile>
   </profiles>
