@@ -47,7 +47,11 @@ async fn a_leader_without_a_majority_reports_that_it_does_not_serve() {
     let (code, one_down) = status(&cluster, leader);
     assert_eq!((code, &one_down["serving"]), (Some(0), &json!(true)), "{one_down}");
     assert!(states(&one_down).contains(&(others[0], "down")), "{one_down}");
+    cluster.wait_for_log(leader, &format!("lost connection to node {}", others[0])).await;
+    cluster.start_node(others[0]);
+    cluster.wait_for_log(leader, &format!("connected to node {} again", others[0])).await;
 
+    cluster.kill(others[0]);
     cluster.kill(others[1]);
     wait_for_health(&cluster, leader, ServingStatus::NotServing).await;
     let (code, alone) = status(&cluster, leader);
@@ -55,23 +59,19 @@ async fn a_leader_without_a_majority_reports_that_it_does_not_serve() {
     for (node, state) in states(&alone) {
         assert_eq!(state, if node == leader { "not serving" } else { "down" }, "{alone}");
     }
-    for node in &others {
-        cluster.wait_for_log(leader, &format!("lost connection to node {node}")).await;
-    }
+    cluster.wait_for_log(leader, &format!("lost connection to node {}", others[1])).await;
+    let log = cluster.log(leader);
+    assert_eq!(log.matches("connected to node").count(), 1, "{log}");
+    assert_eq!(log.matches(&format!("lost connection to node {}", others[1])).count(), 1, "{log}");
 
+    // Either node may win the next election, and only a leader logs its connections.
     cluster.start_node(others[0]);
     cluster.wait_for_log(leader, "resumed serving clients").await;
-    cluster.wait_for_log(leader, &format!("connected to node {} again", others[0])).await;
     wait_for_health(&cluster, leader, ServingStatus::Serving).await;
     assert_eq!(status(&cluster, leader).0, Some(0));
     let log = cluster.log(leader);
-    for (line, times) in [
-        ("stopped serving clients", 1),
-        ("resumed serving clients", 1),
-        ("lost connection", 2),
-        ("connected to node", 1),
-    ] {
-        assert_eq!(log.matches(line).count(), times, "{line}: {log}");
+    for line in ["stopped serving clients", "resumed serving clients"] {
+        assert_eq!(log.matches(line).count(), 1, "{line}: {log}");
     }
 }
 
