@@ -21,6 +21,8 @@
     <module>verdict-client</module>
     <module>verdict-jta</module>
     <module>verdict-plain-spring-boot-starter</module>
+    <module>verdict-quarkus</module>
+    <module>verdict-quarkus-deployment</module>
     <module>verdict-spring-boot-starter</module>
     <module>verdict-testing</module>
   </modules>
@@ -47,6 +49,8 @@
     <postgresql.version>42.7.15</postgresql.version>
     <!-- The version that gRPC uses. Code from this protoc also runs on Protobuf 4. -->
     <protobuf.version>3.25.9</protobuf.version>
+    <!-- The oldest that the extension supports. An application's own BOM replaces it. -->
+    <quarkus.version>3.33.2</quarkus.version>
     <spring-boot4.version>4.2.1</spring-boot4.version>
   </properties>
 
@@ -245,6 +249,7 @@
         <module>tests/clinic-boot3</module>
         <module>tests/clinic-boot4</module>
         <module>tests/differential-driver</module>
+        <module>tests/quarkus-program</module>
         <module>tests/scenario-driver</module>
         <module>tests/service-program</module>
         <module>tests/spring-cloud</module>

@@ -19,17 +19,17 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from servers import BINARY, ROOT, Cluster, Server, free_ports, is_listening, wait_for
 
 FOLDER = ROOT / "tests/services/programs"
+JVM = ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-jar"]
 PROGRAMS = {
     "python": [sys.executable, FOLDER / "python.py"],
     "typescript": ["node", FOLDER / "typescript.mjs"],
     "go": [ROOT / "target/go/service"],
     "rust": [BINARY.parent / "examples/service_program"],
-    "java": [
-        *("java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-jar"),
-        ROOT / "sdk/java/tests/service-program/target/service-program.jar",
-    ],
+    "java": [*JVM, ROOT / "sdk/java/tests/service-program/target/service-program.jar"],
+    "quarkus": [*JVM, ROOT / "sdk/java/tests/quarkus-program/target/quarkus-app/quarkus-run.jar"],
 }
-LANGUAGES = os.environ.get("LANGUAGES", ",".join(PROGRAMS)).split(",")
+# Quarkus has no gRPC, and test_quarkus.py runs its scenarios.
+LANGUAGES = os.environ.get("LANGUAGES", ",".join(name for name in PROGRAMS if name != "quarkus")).split(",")
 # In seconds. Only a failing scenario waits this long.
 LIMIT = 90
 STOCK = 1000
@@ -103,11 +103,13 @@ class Reply:
 
 
 class Program:
-    def __init__(self, language, database, nodes, log):
+    def __init__(self, language, database, nodes, log, **more):
         self.language, self.database, self._log = language, database, log
         http, grpc = free_ports(2)
         self.port, self.http, self.grpc = http, f"http://127.0.0.1:{http}/run", f"grpc://127.0.0.1:{grpc}"
-        settings = {"nodes": nodes, "resource": database.resource, "url": database.url, "pool": 10}
+        if language == "quarkus":
+            self.grpc = self.http
+        settings = {"nodes": nodes, "resource": database.resource, "url": database.url, "pool": 10, **more}
         self._command = [*PROGRAMS[language], json.dumps(settings | {"http": http, "grpc": grpc})]
         self.start()
 

@@ -32,8 +32,8 @@ class Services(Case):
     @for_each_service
     def test_what_the_library_rolls_back_does_not_commit(self, caller, service, tag):
         reply = caller.begin(call(service.http, write(tag), {"local": [write(tag), {"fail": "no"}], "catch": True}))
-        # In Spring, a rollback of a method that has joined aborts the whole transaction.
-        if service.language == "java":
+        # In Spring and Quarkus, a rollback of a method that has joined aborts the whole transaction.
+        if service.language in ("java", "quarkus"):
             self.assert_aborted(reply, tag)
         else:
             self.assert_committed(reply, tag, {service: 1})

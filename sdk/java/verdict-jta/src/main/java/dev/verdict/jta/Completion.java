@@ -222,7 +222,7 @@ final class Completion {
     }
 
     private void rollBackBranches() {
-        if (transaction.threads.get() > (manager.current() == transaction ? 1 : 0)) {
+        if (mayWorkInAnotherThread()) {
             interrupt("another thread ended it");
         } else if (transaction.leaveRunning("the application rolled it back")) {
             try {
@@ -233,6 +233,12 @@ final class Completion {
             }
         }
         transaction.released.join();
+    }
+
+    /** A host's threads are not counted. Its timer is the one that ends a transaction from outside. */
+    private boolean mayWorkInAnotherThread() {
+        boolean isCurrent = manager.current() == transaction;
+        return manager.isHosted() ? !isCurrent : transaction.threads.get() > (isCurrent ? 1 : 0);
     }
 
     private Commit.Result judgeRollback() {

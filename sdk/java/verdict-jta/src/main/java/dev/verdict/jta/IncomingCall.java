@@ -4,6 +4,7 @@ import dev.verdict.VerdictException;
 import dev.verdict.v1.State;
 import jakarta.transaction.NotSupportedException;
 import jakarta.transaction.SystemException;
+import jakarta.transaction.Transaction;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
@@ -125,6 +126,11 @@ public final class IncomingCall {
     /** Whether the last {@link #enterMethod entered} method is read-only, and has nothing to undo if it fails. */
     public static boolean hasMethodOnlyRead(VerdictTransactionManager manager) {
         return isJoined(manager) && manager.current().hasMethodOnlyRead();
+    }
+
+    /** For a {@link VerdictTransactionManager.Builder#host host}. Null if the request could not join. */
+    public Transaction transaction() {
+        return transaction;
     }
 
     /** Why the request could not join or prepare. The reply must then be an error. */

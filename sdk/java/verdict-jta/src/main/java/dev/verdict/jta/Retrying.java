@@ -103,7 +103,7 @@ final class Retrying {
     private void rollBackAfter(Throwable error) {
         try {
             if (manager.current() != null) {
-                manager.rollback();
+                manager.current().rollback();
             }
         } catch (IllegalStateException mayBeCommitted) {
             mayBeCommitted.addSuppressed(error);

@@ -10,7 +10,12 @@ import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.v1.CheckDatabaseRequest;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.AgroalDataSourceListener;
+import io.agroal.api.configuration.AgroalConnectionFactoryConfiguration;
+import io.agroal.api.configuration.AgroalConnectionPoolConfiguration;
 import io.agroal.api.configuration.AgroalConnectionPoolConfiguration.ConnectionValidator;
+import io.agroal.api.configuration.AgroalConnectionPoolConfiguration.ExceptionSorter;
+import io.agroal.api.configuration.supplier.AgroalConnectionFactoryConfigurationSupplier;
+import io.agroal.api.configuration.supplier.AgroalConnectionPoolConfigurationSupplier;
 import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
 import java.io.PrintWriter;
 import java.lang.System.Logger;
@@ -72,12 +77,15 @@ public final class VerdictDataSource implements DataSource {
         private boolean probe = true;
         private int isolation = Connection.TRANSACTION_NONE;
         private boolean guardCommit;
+        private AgroalConnectionPoolConfiguration adopted;
+        private AgroalDataSourceListener[] listeners;
 
         private Builder(VerdictTransactionManager manager, String resource, XADataSource source) {
             this.manager = Objects.requireNonNull(manager);
             this.resource = BranchXid.checkResource(resource);
             this.source = Objects.requireNonNull(source);
             routines = new Routines(source);
+            listeners = new AgroalDataSourceListener[] {new Warnings(resource)};
         }
 
         /** How many connections stay open when they are idle. The default is 0. */
@@ -143,6 +151,16 @@ public final class VerdictDataSource implements DataSource {
         }
 
         /**
+         * For adapters of frameworks that configure Agroal themselves. These settings replace the sizes, the times and
+         * the isolation level above. The address and the login stay those of the {@link XADataSource}.
+         */
+        public Builder adopt(AgroalConnectionPoolConfiguration settings, AgroalDataSourceListener... poolListeners) {
+            adopted = Objects.requireNonNull(settings);
+            listeners = poolListeners.clone();
+            return this;
+        }
+
+        /**
          * Connects, and checks the database and its name.
          *
          * @throws SQLException if the database is unreachable or cannot prepare safely
@@ -151,18 +169,9 @@ public final class VerdictDataSource implements DataSource {
         public VerdictDataSource build() throws SQLException {
             AgroalDataSourceConfigurationSupplier settings = new AgroalDataSourceConfigurationSupplier();
             PoolIntegration integration = new PoolIntegration(manager);
-            settings.metricsEnabled().connectionPoolConfiguration()
-                    .transactionIntegration(integration).recoveryEnable(false)
-                    .initialSize(minSize).minSize(minSize).maxSize(maxSize)
-                    .acquisitionTimeout(acquisitionTimeout).maxLifetime(maxLifetime).reapTimeout(Duration.ofMinutes(10))
-                    .connectionValidator(ConnectionValidator.defaultValidatorWithTimeout(5))
-                    .idleValidationTimeout(Duration.ofMillis(500))
-                    .exceptionSorter(error -> error.getSQLState() != null && error.getSQLState().matches("(08|57P).*"))
-                    .connectionFactoryConfiguration().connectionProviderClass(PoolSource.class);
-            if (isolation != Connection.TRANSACTION_NONE) {
-                settings.connectionPoolConfiguration().connectionFactoryConfiguration()
-                        .jdbcTransactionIsolation(isolation);
-            }
+            AgroalConnectionPoolConfigurationSupplier pooling = adopted == null ? ownSettings() : adoptedSettings();
+            pooling.transactionIntegration(integration).recoveryEnable(false);
+            settings.metricsEnabled().connectionPoolConfiguration(pooling);
             Login login;
             DatabaseSession.ResourceFactory resources;
             XAConnection first = source.getXAConnection();
@@ -176,12 +185,42 @@ public final class VerdictDataSource implements DataSource {
             PoolSource.NEXT.set(() -> DatabaseSession.open(manager, source, resources, routines));
             try {
                 PoolWait wait = new PoolWait(resource, manager);
-                AgroalDataSource pool = AgroalDataSource.from(wait.limit(settings.get()), new Warnings(resource));
+                AgroalDataSource pool = AgroalDataSource.from(wait.limit(settings.get()), listeners);
                 manager.closeLast(new PoolShutdown(resource, pool));
                 return new VerdictDataSource(resource, pool, integration, login, wait);
             } finally {
                 PoolSource.NEXT.remove();
             }
+        }
+
+        private AgroalConnectionPoolConfigurationSupplier ownSettings() {
+            AgroalConnectionPoolConfigurationSupplier settings = new AgroalConnectionPoolConfigurationSupplier()
+                    .initialSize(minSize).minSize(minSize).maxSize(maxSize)
+                    .acquisitionTimeout(acquisitionTimeout).maxLifetime(maxLifetime).reapTimeout(Duration.ofMinutes(10))
+                    .connectionValidator(ConnectionValidator.defaultValidatorWithTimeout(5))
+                    .idleValidationTimeout(Duration.ofMillis(500)).exceptionSorter(Builder::endsConnection);
+            settings.connectionFactoryConfiguration().connectionProviderClass(PoolSource.class);
+            if (isolation != Connection.TRANSACTION_NONE) {
+                settings.connectionFactoryConfiguration().jdbcTransactionIsolation(isolation);
+            }
+            return settings;
+        }
+
+        private AgroalConnectionPoolConfigurationSupplier adoptedSettings() {
+            AgroalConnectionFactoryConfiguration given = adopted.connectionFactoryConfiguration();
+            var connections = new AgroalConnectionFactoryConfigurationSupplier()
+                    .connectionProviderClass(PoolSource.class).readOnly(given.readOnly())
+                    .initialSql(given.initialSql()).trackJdbcResources(given.trackJdbcResources());
+            if (given.jdbcTransactionIsolation().isDefined()) {
+                connections.jdbcTransactionIsolation(given.jdbcTransactionIsolation().level());
+            }
+            ExceptionSorter sorter = adopted.exceptionSorter();
+            return new AgroalConnectionPoolConfigurationSupplier(adopted).connectionFactoryConfiguration(connections)
+                    .exceptionSorter(error -> endsConnection(error) || sorter.isFatal(error));
+        }
+
+        private static boolean endsConnection(SQLException error) {
+            return error.getSQLState() != null && error.getSQLState().matches("(08|57P).*");
         }
 
         /** Test mode accepts servers that are not durable, and lets scripts run DDL in H2 as other pools do. */

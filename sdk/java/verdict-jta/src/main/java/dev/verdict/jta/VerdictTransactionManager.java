@@ -36,6 +36,7 @@ import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BiConsumer;
+import java.util.function.Supplier;
 import java.util.stream.Stream;
 
 /**
@@ -78,6 +79,8 @@ public final class VerdictTransactionManager implements TransactionManager, User
     private final Duration lifetime;
     private final MissingBranch missingBranch;
     private final boolean isRecoveryOnly;
+    /** Null unless another manager begins and ends the transactions. */
+    private final Supplier<Transaction> host;
     private boolean isClosing;
 
     private VerdictTransactionManager(Builder settings) {
@@ -86,6 +89,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
         lifetime = settings.lifetime;
         missingBranch = settings.missingBranch;
         isRecoveryOnly = settings.isRecoveryOnly;
+        host = settings.host;
         isInTestMode = settings.client.isInTestMode();
         if (isInTestMode && isRecoveryOnly) {
             throw new IllegalStateException("test mode recovers nothing, so it cannot be combined with recovery-only");
@@ -124,6 +128,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
         private boolean defersTables;
         private boolean namesBranches = true;
         private boolean awaitsEarlierBranches;
+        private Supplier<Transaction> host;
 
         private Builder(Verdict client) {
             this.client = Objects.requireNonNull(client);
@@ -201,6 +206,15 @@ public final class VerdictTransactionManager implements TransactionManager, User
         /** Only settles what other instances have left, refuses transactions, and keeps the JVM running. */
         public Builder recoveryOnly(boolean enabled) {
             isRecoveryOnly = enabled;
+            return this;
+        }
+
+        /**
+         * For adapters of frameworks whose own manager begins and ends transactions, as in Quarkus. {@code current}
+         * returns the {@link VerdictTransactionManager#beginHosted hosted} transaction of the thread's work, or null.
+         */
+        public Builder host(Supplier<Transaction> current) {
+            host = Objects.requireNonNull(current);
             return this;
         }
 
@@ -308,11 +322,37 @@ public final class VerdictTransactionManager implements TransactionManager, User
 
     @Override
     public void begin() throws NotSupportedException, SystemException {
-        checkBegin();
-        Duration timeout = retrying.limit(Objects.requireNonNullElse(threadTimeout.get(), defaultTimeout));
+        refuseIfHosted("begin");
+        checkNotNested();
+        begin(Objects.requireNonNullElse(threadTimeout.get(), defaultTimeout));
+    }
+
+    /** For the {@link Builder#host host}: begins a transaction that it ends through the result. */
+    public Transaction beginHosted(Duration timeout) throws SystemException {
+        if (!isHosted()) {
+            throw new IllegalStateException("the transaction manager has no host: call begin()");
+        }
+        return begin(timeout);
+    }
+
+    private JtaTransaction begin(Duration wanted) throws SystemException {
+        checkNotRecoveryOnly();
+        Duration timeout = retrying.limit(wanted);
         boolean isLong = timeout.compareTo(lifetime) >= 0;
         Hold hold = isLong ? registerLong(timeout) : cluster.newHold();
-        start(new JtaTransaction(this, hold, timeout, isLong), timeout);
+        return start(new JtaTransaction(this, hold, timeout, isLong), timeout);
+    }
+
+    boolean isHosted() {
+        return host != null;
+    }
+
+    /** The host would not learn of the call, and its own transaction would go on. */
+    private void refuseIfHosted(String method) {
+        if (isHosted()) {
+            throw new IllegalStateException("the framework controls the transactions: use @Transactional or its "
+                    + "TransactionManager in the place of VerdictTransactionManager." + method + "()");
+        }
     }
 
     /** Work that begins and commits a transaction, as a call of a {@code @Transactional} method does. */
@@ -371,22 +411,24 @@ public final class VerdictTransactionManager implements TransactionManager, User
     }
 
     JtaTransaction join(CallContext context, Duration timeout) throws NotSupportedException, SystemException {
-        checkBegin();
-        JtaTransaction transaction = new JtaTransaction(this, context, timeout);
-        start(transaction, timeout);
-        return transaction;
+        checkNotNested();
+        checkNotRecoveryOnly();
+        return start(new JtaTransaction(this, context, timeout), timeout);
     }
 
-    private void checkBegin() throws NotSupportedException, SystemException {
+    private void checkNotNested() throws NotSupportedException {
         if (current() != null) {
             throw new NotSupportedException("the thread is in " + current() + ", and transactions cannot be nested");
         }
+    }
+
+    private void checkNotRecoveryOnly() throws SystemException {
         if (isRecoveryOnly) {
             throw new SystemException("this instance only recovers, and runs no transactions");
         }
     }
 
-    private void start(JtaTransaction transaction, Duration timeout) throws SystemException {
+    private JtaTransaction start(JtaTransaction transaction, Duration timeout) throws SystemException {
         long begunAt = System.nanoTime();
         Future<?> alarm;
         synchronized (this) {
@@ -403,8 +445,11 @@ public final class VerdictTransactionManager implements TransactionManager, User
                 notifyListeners(transaction.getStatus(), Duration.ofNanos(System.nanoTime() - begunAt));
             }
         });
-        associate(transaction);
+        if (!isHosted()) {
+            associate(transaction);
+        }
         retrying.noticeBegin(transaction);
+        return transaction;
     }
 
     Future<?> scheduleTimeout(JtaTransaction transaction, String subject, Duration timeout) {
@@ -437,12 +482,14 @@ public final class VerdictTransactionManager implements TransactionManager, User
     @Override
     public void commit()
             throws RollbackException, HeuristicMixedException, HeuristicRollbackException, SystemException {
+        refuseIfHosted("commit");
         requireCurrent().commit();
     }
 
     /** @throws IllegalStateException also if work may be committed, as after COMMIT as a statement */
     @Override
     public void rollback() {
+        refuseIfHosted("rollback");
         requireCurrent().rollback();
     }
 
@@ -463,6 +510,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
 
     @Override
     public void setTransactionTimeout(int seconds) throws SystemException {
+        refuseIfHosted("setTransactionTimeout");
         if (seconds < 0) {
             throw new SystemException("the timeout of " + seconds + " s is negative");
         }
@@ -476,6 +524,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
     /** Changes only the thread. The branches stay active, since most databases cannot suspend them. */
     @Override
     public Transaction suspend() {
+        refuseIfHosted("suspend");
         JtaTransaction transaction = current();
         associate(null);
         return transaction;
@@ -483,6 +532,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
 
     @Override
     public void resume(Transaction transaction) throws InvalidTransactionException {
+        refuseIfHosted("resume");
         if (current() != null) {
             throw new IllegalStateException("the thread is already in " + current());
         }
@@ -496,7 +546,8 @@ public final class VerdictTransactionManager implements TransactionManager, User
     }
 
     JtaTransaction current() {
-        return current.get();
+        JtaTransaction associated = current.get();
+        return associated == null && isHosted() ? (JtaTransaction) host.get() : associated;
     }
 
     JtaTransaction requireCurrent() {
@@ -508,7 +559,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
     }
 
     void associate(JtaTransaction next) {
-        JtaTransaction previous = current();
+        JtaTransaction previous = current.get();
         if (next == null) {
             current.remove();
         } else {
@@ -521,14 +572,14 @@ public final class VerdictTransactionManager implements TransactionManager, User
     }
 
     void dissociate(JtaTransaction transaction) {
-        if (current() == transaction) {
+        if (current.get() == transaction) {
             associate(null);
         }
     }
 
     /** A suspended transaction can be committed, and its synchronizations then need it as the thread's. */
     void runAssociated(JtaTransaction transaction, Runnable work) {
-        JtaTransaction previous = current();
+        JtaTransaction previous = current.get();
         associate(transaction);
         try {
             work.run();

@@ -1,5 +1,7 @@
 package dev.verdict.spring;
 
+import static dev.verdict.jta.internal.ServiceNames.authority;
+
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.OutgoingCall;
 import dev.verdict.jta.VerdictTransactionManager;
@@ -50,12 +52,6 @@ final class HttpCall {
         this.url = url;
         this.body = body;
         this.headers = headers;
-    }
-
-    /** The host and port. The cluster records them with an abort, and the other parts may have secrets. */
-    static String authority(String url) {
-        // Feign accepts paths and queries that a URI does not.
-        return url.replaceFirst("(?s)^[^/?#]*//(?:[^/?#]*@)?([^/?#]*).*", "$1");
     }
 
     <R extends Closeable> R run(VerdictTransactionManager manager, boolean isMandatory, Exchange<R> exchange)

@@ -1,5 +1,7 @@
 package dev.verdict.spring;
 
+import static dev.verdict.jta.internal.ServiceNames.authority;
+
 import dev.verdict.jta.VerdictTransactionManager;
 import java.io.IOException;
 import java.util.ArrayList;
@@ -67,7 +69,7 @@ final class ListedServices implements ClientHttpRequestInterceptor, Ordered {
     @Override
     public ClientHttpResponse intercept(HttpRequest request, byte[] body, ClientHttpRequestExecution next)
             throws IOException {
-        String service = HttpCall.authority(request.getURI().toString());
+        String service = authority(request.getURI().toString());
         if (!properties.listsService(service)) {
             return next.execute(request, body);
         }

@@ -1,5 +1,7 @@
 package dev.verdict.spring;
 
+import static dev.verdict.jta.internal.ServiceNames.authority;
+
 import dev.verdict.jta.VerdictTransactionManager;
 import feign.Capability;
 import feign.Client;
@@ -52,12 +54,12 @@ public final class VerdictFeign implements Capability, Ordered {
 
     private boolean joins(Target<?> target) {
         return joins.test(target.name())
-                || target instanceof Target.HardCodedTarget && joins.test(HttpCall.authority(target.url()));
+                || target instanceof Target.HardCodedTarget && joins.test(authority(target.url()));
     }
 
     private boolean joins(Request request) {
         Target<?> target = request.requestTemplate() == null ? null : request.requestTemplate().feignTarget();
-        return target != null && joins(target) || joins.test(HttpCall.authority(request.url()));
+        return target != null && joins(target) || joins.test(authority(request.url()));
     }
 
     @Override
@@ -70,7 +72,7 @@ public final class VerdictFeign implements Capability, Ordered {
             dispatch.forEach((method, handler) ->
                     watched.put(method, arguments -> FeignMethodCall.dispatch(handler, arguments)));
             // Without a name of its own, a target is named after its URL.
-            return watch(next.create(target, watched), HttpCall.authority(target.name()));
+            return watch(next.create(target, watched), authority(target.name()));
         };
     }
 
@@ -97,7 +99,7 @@ public final class VerdictFeign implements Capability, Ordered {
         if (isMandatory && manager.getTransaction() == null) {
             // A fallback hides the exception.
             System.getLogger(VerdictFeign.class.getName()).log(System.Logger.Level.WARNING,
-                    "refused a call to " + HttpCall.authority(request.url()) + " in a thread without a transaction");
+                    "refused a call to " + authority(request.url()) + " in a thread without a transaction");
         }
         FeignMethodCall.noticeRequest();
         Response response = new FeignExchange(request, options, next).run(manager, isMandatory);

@@ -1,6 +1,7 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.MissingBranch;
+import dev.verdict.jta.internal.ServiceNames;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
@@ -98,10 +99,7 @@ public record VerdictProperties(
 
     /** Takes a name, or a host with or without its port. */
     boolean listsService(String service) {
-        String host = service.replaceFirst(":\\d+$", "");
-        // A URL may leave its port out.
-        List<String> forms = host.equals(service) ? List.of(host, host + ":80", host + ":443") : List.of(host, service);
-        return services.stream().anyMatch(each -> forms.stream().anyMatch(each::equalsIgnoreCase));
+        return ServiceNames.isListed(services, service);
     }
 
     boolean defersCaches() {

@@ -1,9 +1,12 @@
 package dev.verdict.differential;
 
+import com.arjuna.ats.arjuna.common.arjPropertyManager;
 import com.google.gson.Gson;
 import com.google.gson.JsonObject;
 import dev.verdict.Verdict;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.quarkus.internal.NarayanaHost;
+import dev.verdict.quarkus.internal.NoLog;
 import dev.verdict.spring.VerdictAutoConfiguration;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -23,6 +26,7 @@ public final class Driver {
     }
 
     private final Pools pools;
+    private final Pools underNarayana;
     private final JtaTransactionManager spring;
     private final HibernateRun.Factories factories;
     private final Broker broker;
@@ -36,7 +40,13 @@ public final class Driver {
         starter.refresh();
         VerdictTransactionManager manager = starter.getBean(VerdictTransactionManager.class);
         spring = starter.getBean(JtaTransactionManager.class);
-        pools = new Pools(manager);
+        pools = new Pools(manager, manager);
+        // Narayana would open a port, and write its log into the working folder.
+        arjPropertyManager.getCoordinatorEnvironmentBean().setTransactionStatusManagerEnable(false);
+        NoLog.install();
+        underNarayana = new Pools(
+                new NarayanaHost(VerdictTransactionManager.builder(starter.getBean(Verdict.class))).manager(),
+                com.arjuna.ats.jta.TransactionManager.transactionManager());
         factories = new HibernateRun.Factories(manager);
         broker = new Broker(manager);
         service = new Service(starter.getBean(Verdict.class), manager);
@@ -63,11 +73,12 @@ public final class Driver {
         if (line.get("do").getAsString().equals("stacks")) {
             return Map.of("jdbc", JdbcRun.ABILITIES, "hibernate", HibernateRun.ABILITIES,
                     "spring", SpringRun.ABILITIES, "spring-service", SpringRun.ABILITIES, "jms", JmsRun.ABILITIES,
-                    "spring-jms", SpringJmsRun.ABILITIES);
+                    "spring-jms", SpringJmsRun.ABILITIES, "quarkus", JdbcRun.ABILITIES);
         }
         Request request = JSON.fromJson(line, Request.class);
         Run run = switch (request.stack()) {
             case "jdbc" -> new JdbcRun(request, pools);
+            case "quarkus" -> new JdbcRun(request, underNarayana);
             case "hibernate" -> new HibernateRun(request, pools, factories);
             case "spring" -> new SpringRun(request, pools, spring);
             case "spring-service" -> new ServiceRun(request, pools, spring, service.start());

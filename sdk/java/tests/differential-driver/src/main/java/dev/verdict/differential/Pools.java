@@ -4,6 +4,7 @@ import com.mysql.cj.jdbc.MysqlXADataSource;
 import com.zaxxer.hikari.HikariDataSource;
 import dev.verdict.jta.VerdictDataSource;
 import dev.verdict.jta.VerdictTransactionManager;
+import jakarta.transaction.TransactionManager;
 import java.net.URI;
 import java.sql.Connection;
 import java.sql.DriverManager;
@@ -22,11 +23,14 @@ final class Pools {
     }
 
     final VerdictTransactionManager manager;
+    /** The manager that the application calls. */
+    final TransactionManager called;
     private final Map<Key, DataSource> pools = new HashMap<>();
     private final Map<String, Connection> outside = new HashMap<>();
 
-    Pools(VerdictTransactionManager manager) {
+    Pools(VerdictTransactionManager manager, TransactionManager called) {
         this.manager = manager;
+        this.called = called;
     }
 
     DataSource hikari(Request request) throws SQLException {

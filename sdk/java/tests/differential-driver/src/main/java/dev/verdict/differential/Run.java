@@ -3,6 +3,7 @@ package dev.verdict.differential;
 import dev.verdict.differential.Request.Step;
 import dev.verdict.jta.OutcomeUnknownException;
 import jakarta.transaction.HeuristicMixedException;
+import jakarta.transaction.SystemException;
 import java.sql.Connection;
 import java.sql.ResultSet;
 import java.sql.SQLException;
@@ -76,9 +77,10 @@ abstract class Run {
         String outcome = "rolled back";
         List<String> texts = new ArrayList<>();
         for (Throwable each = error; each != null; each = each.getCause()) {
-            texts.add(each.toString());
+            texts.add(each + " " + List.of(each.getSuppressed()));
             // JTA has no exception for a rollback that comes too late.
-            boolean isLate = each instanceof IllegalStateException && each.toString().contains("may be committed");
+            boolean isLate = each instanceof IllegalStateException && each.toString().contains("may be committed")
+                    || each instanceof SystemException && each.getSuppressed().length > 0;
             if (each instanceof HeuristicMixedException || isLate) {
                 outcome = "mixed";
             } else if (each instanceof OutcomeUnknownException) {
@@ -91,14 +93,14 @@ abstract class Run {
 
     /** The recipe for JTA without Spring. */
     final void transactWithJta(Body body) throws Exception {
-        pools.manager.begin();
+        pools.called.begin();
         try {
             body.run();
         } catch (Exception error) {
-            pools.manager.rollback();
+            pools.called.rollback();
             throw error;
         }
-        pools.manager.commit();
+        pools.called.commit();
     }
 
     final void runBody() throws Exception {

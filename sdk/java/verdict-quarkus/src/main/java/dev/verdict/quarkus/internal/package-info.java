@@ -1,0 +1,2 @@
+/** No API. */
+package dev.verdict.quarkus.internal;

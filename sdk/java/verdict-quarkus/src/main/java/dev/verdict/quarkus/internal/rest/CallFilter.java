@@ -1,0 +1,90 @@
+package dev.verdict.quarkus.internal.rest;
+
+import dev.verdict.jta.OutgoingCall;
+import dev.verdict.jta.internal.ServiceNames;
+import dev.verdict.quarkus.internal.NarayanaHost;
+import dev.verdict.quarkus.internal.OnlyResource;
+import io.quarkus.arc.Arc;
+import jakarta.transaction.RollbackException;
+import jakarta.ws.rs.ProcessingException;
+import jakarta.ws.rs.client.ClientRequestContext;
+import jakarta.ws.rs.client.ClientRequestFilter;
+import jakarta.ws.rs.client.ClientResponseContext;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import org.eclipse.microprofile.rest.client.inject.RegisterRestClient;
+import org.jboss.resteasy.reactive.client.impl.ClientRequestContextImpl;
+import org.jboss.resteasy.reactive.client.impl.RestClientRequestContext;
+import org.jboss.resteasy.reactive.client.spi.ResteasyReactiveClientRequestContext;
+import org.jboss.resteasy.reactive.client.spi.ResteasyReactiveClientResponseFilter;
+
+/** Takes the thread's transaction along with one client's requests to the services in {@code verdict.services}. */
+final class CallFilter implements ClientRequestFilter, ResteasyReactiveClientResponseFilter {
+    private static final String EXCHANGE = Exchange.class.getName();
+
+    private final NarayanaHost host = Arc.container().select(NarayanaHost.class).get();
+    private final Class<?> client;
+    private final List<String> services;
+    private final boolean isListedByKey;
+
+    CallFilter(Class<?> client, List<String> services) {
+        this.client = client;
+        this.services = services;
+        RegisterRestClient registered = client.getAnnotation(RegisterRestClient.class);
+        isListedByKey = registered != null && services.contains(registered.configKey());
+        if (isListedByKey) {
+            UnsentCalls.watch(client);
+        }
+    }
+
+    @Override
+    public void filter(ClientRequestContext request) {
+        String service = ServiceNames.authority(request.getUri().toString());
+        if (!isListedByKey && !ServiceNames.isListed(services, service)) {
+            return;
+        }
+        UnsentCalls.watch(client);
+        Optional<OnlyResource> transaction = host.current();
+        if (transaction.isEmpty()) {
+            return;
+        }
+        transaction.get().recordReplies();
+        OutgoingCall call = begin(service, request);
+        call.headers().forEach(request.getHeaders()::putSingle);
+        RestClientRequestContext context = ((ClientRequestContextImpl) request).getRestClientRequestContext();
+        Exchange exchange = new Exchange(call, context);
+        request.setProperty(EXCHANGE, exchange);
+        // No filter sees a request that fails without a reply.
+        CompletableFuture<?> result = context.getResult();
+        CompletableFuture<?> recorded = result.handleAsync((_, error) -> {
+            exchange.endUnlessEnded(error);
+            return null;
+        }, Thread::startVirtualThread);
+        transaction.get().add(new OnlyResource.Call(result, recorded));
+    }
+
+    /** In a thread of its own: all of Quarkus's workers may be waiting for their calls. */
+    @Override
+    public void filter(ResteasyReactiveClientRequestContext request, ClientResponseContext response) {
+        if (!(request.getProperty(EXCHANGE) instanceof Exchange exchange) || !exchange.hasWholeReply()) {
+            return;
+        }
+        request.removeProperty(EXCHANGE);
+        request.suspend();
+        CompletableFuture.supplyAsync(exchange::endWithReply, Thread::startVirtualThread)
+                .exceptionally(error -> Optional.of(new ProcessingException(error)))
+                .thenAccept(problem -> request.getContext()
+                        .runOnContext(_ -> problem.ifPresentOrElse(request::resume, request::resume)));
+    }
+
+    private OutgoingCall begin(String service, ClientRequestContext request) {
+        List<Object> identity = Arrays.asList(request.getMethod(), request.getUri(), request.getEntity());
+        try {
+            return OutgoingCall.begin(host.manager(), service, identity).orElseThrow();
+        } catch (RollbackException error) {
+            throw new ProcessingException("did not call " + service + ": " + error.getMessage(), error);
+        }
+    }
+}

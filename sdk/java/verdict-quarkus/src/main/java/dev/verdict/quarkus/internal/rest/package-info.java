@@ -1,0 +1,2 @@
+/** Calls between services, with Quarkus REST and its client. No API. */
+package dev.verdict.quarkus.internal.rest;
