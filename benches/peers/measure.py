@@ -20,7 +20,6 @@ CROWDED_WARM_UP_SECONDS = 90
 SERVICE_PORT = 7500
 # What a driver may take beyond its load, to start and to check.
 SPARE_SECONDS = 90
-UNCHECKED = "Verdict, unchecked"
 UNNAMED = "Verdict without names"
 EARLIER = "Verdict, earlier"
 SAGA_SERVICES = ("first", "second", "third")
@@ -150,8 +149,7 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
         case "python":
             return [install.PYTHON, install.HERE / "transfers.py", *options]
         case _:
-            unchecked = ["--without-rollback-check"] if load.system == UNCHECKED else []
-            return [verdict.with_name("verdict-bench-transfers"), *options, *unchecked]
+            return [verdict.with_name("verdict-bench-transfers"), *options]
 
 
 def start_service(processes: Processes, load: Load, program: Command, accounts: Accounts) -> Command:

@@ -9,7 +9,7 @@ from pathlib import Path
 import install
 import seata
 from arguments import executable, output_file, positive
-from measure import EARLIER, UNCHECKED, UNNAMED, Load, Sample, measure
+from measure import EARLIER, UNNAMED, Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
 from report import Comparison, Series, draw_plot, format_table
 
@@ -33,8 +33,8 @@ TITLES = {
     "transfers-java-local": "transfers within one database, Java, 16 threads",
     "transfers-java-shared": "transfers both ways among ten accounts, Java, 16 threads",
     "transfers-java-names": "transfers with named branches, Java, 16 threads",
+    "transfers-quarkus": "transfers under Narayana, as in Quarkus, 16 threads",
     "transfers": "transfers, Rust, 64 clients",
-    "transfers-unchecked": "transfers without the rollback check, Rust, 64 clients",
     "transfers-go": "transfers, Go, 64 clients",
     "transfers-node": "transfers, Node, 16 clients",
     "transfers-python": "transfers, Python, 8 threads",
@@ -69,8 +69,13 @@ PAIRS = [
     beside("transfers-java-local", "Narayana", 16, 1),
     beside("transfers-java-shared", "Narayana", 16, 5),
     beside("transfers-java-names", UNNAMED, 16, 0.95),
+    Pair(
+        "transfers-quarkus",
+        Load("Verdict as in Quarkus", "transfers-java", 16),
+        Load("Verdict", "transfers-java", 16),
+        0.9,
+    ),
     beside("transfers", "drivers alone", 64, 0.6),
-    Pair("transfers-unchecked", Load(UNCHECKED, "transfers"), Load("drivers alone", "transfers"), 0.6),
     beside("transfers-go", "drivers alone", 64, 0.6),
     beside("transfers-node", "drivers alone", 16, 0.6),
     beside("transfers-python", "drivers alone", 8, 0.45),
@@ -103,7 +108,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     add("--plot", type=output_file, metavar="FILE.svg", help="draw the results")
     arguments = parser.parse_args()
     rows = arguments.only or TITLES
-    has_rust = any(row in rows for row in ("transfers", "transfers-unchecked", "transfers-names"))
+    has_rust = any(row in rows for row in ("transfers", "transfers-names"))
     if has_rust and not arguments.verdict.with_name("verdict-bench-transfers").exists():
         parser.error("transfers in Rust need verdict-bench-transfers beside the binary")
     pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.product not in arguments.without]

@@ -24,6 +24,18 @@
       <artifactId>verdict-jta</artifactId>
       <version>${project.version}</version>
     </dependency>
+    <!-- The extension's part that joins Narayana needs nothing of Quarkus. -->
+    <dependency>
+      <groupId>dev.verdict</groupId>
+      <artifactId>verdict-quarkus</artifactId>
+      <version>${project.version}</version>
+      <exclusions>
+        <exclusion>
+          <groupId>io.quarkus</groupId>
+          <artifactId>*</artifactId>
+        </exclusion>
+      </exclusions>
+    </dependency>
     <dependency>
       <groupId>dev.verdict</groupId>
       <artifactId>verdict-testing</artifactId>

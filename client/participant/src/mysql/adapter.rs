@@ -1,15 +1,10 @@
 //! Sessions with `mysql_async`.
 
-use std::{
-    fmt,
-    ops::{Deref, DerefMut},
-    sync::Arc,
-};
+use std::sync::Arc;
 
 use mysql_async::{Conn, Error, IoError, Value, prelude::Queryable as _};
-use tokio::sync::MappedMutexGuard;
 
-use super::{Database, MysqlError};
+use super::{Database, MysqlError, XaConnection};
 use crate::{
     NotAnswered,
     driver::{
@@ -23,9 +18,6 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct XaSession(pub(super) Arc<SessionBranch<Database>>);
 
-/// A session's connection, in its branch. Commit and rollback are refused until it is dropped.
-pub struct XaConnection<'a>(MappedMutexGuard<'a, Conn>);
-
 impl XaSession {
     /// Locks the connection for one user at a time. Leave its branch open: commit ends it.
     ///
@@ -33,28 +25,8 @@ impl XaSession {
     /// [`MysqlError::SessionEnded`] after commit or rollback was requested.
     pub async fn connection(&self) -> Result<XaConnection<'_>, MysqlError> {
         let ended = || MysqlError::SessionEnded { resource: self.0.resource().clone() };
-        self.0.connection().await.map(XaConnection).ok_or_else(ended)
-    }
-}
-
-impl Deref for XaConnection<'_> {
-    type Target = Conn;
-
-    fn deref(&self) -> &Conn {
-        &self.0
-    }
-}
-
-impl DerefMut for XaConnection<'_> {
-    fn deref_mut(&mut self) -> &mut Conn {
-        &mut self.0
-    }
-}
-
-/// `Conn` would show its password.
-impl fmt::Debug for XaConnection<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("XaConnection").finish_non_exhaustive()
+        let driver = self.0.watched_connection().await.ok_or_else(ended)?;
+        Ok(XaConnection { driver, branch: &self.0 })
     }
 }
 

@@ -8,7 +8,6 @@
 //! ```
 //!
 //! ```no_run
-//! use mysql_async::prelude::Queryable;
 //! use verdict_client::Verdict;
 //! use verdict_participant::mysql::{self, Mysql};
 //!
@@ -37,6 +36,7 @@
 //! - A branch accepts no DDL, `COMMIT` or `BEGIN`. Don't change non-transactional tables in it.
 
 mod adapter;
+mod connection;
 mod database;
 mod evidence;
 mod identity;
@@ -60,7 +60,8 @@ pub use verdict_connect::{
 use verdict_types::ResourceName;
 
 pub use self::{
-    adapter::{XaConnection, XaSession},
+    adapter::XaSession,
+    connection::{StatementText, XaConnection},
     database::Database,
     pools::{DsnError, hosts, pool, pool_with},
 };
@@ -136,7 +137,8 @@ impl Mysql {
         Self::open_with(verdict, resource, pool.into()).await
     }
 
-    /// Skips the check for a ROLLBACK whose error a stored procedure has hidden, which saves the server work in each branch.
+    /// Skips the check for a ROLLBACK whose error a stored procedure has hidden. That saves the server work in a
+    /// branch that calls a procedure, or runs a prepared [`mysql_async::Statement`].
     /// Use it only if no procedure or compound statement in a branch runs ROLLBACK: its work would commit.
     #[must_use]
     pub fn without_rollback_check(self) -> Self {

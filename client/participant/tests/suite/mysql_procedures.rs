@@ -2,7 +2,7 @@
 
 #![cfg(feature = "mysql")]
 
-use mysql_async::prelude::Queryable;
+use mysql_async::prelude::{Query as _, Queryable};
 use verdict_client::Verdict;
 use verdict_participant::mysql::{Mysql, pool};
 use verdict_proto::v1::Vote;
@@ -58,6 +58,45 @@ async fn a_procedure_that_rolls_back_refuses_its_branch() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB"]
+async fn each_way_to_call_a_procedure_is_checked_and_a_plain_change_is_not() {
+    const CALL: &str = "CALL pay(1)";
+    let node = node_that_follows_votes();
+    let (server, verdict, bank) = start_bank(&node).await;
+    let mut root = server.root("bank").await;
+    root.query_drop(CREATE_PAY).await.unwrap();
+    for way in 0..7 {
+        let mut transaction = verdict.transaction();
+        let session = bank.enlist(&mut transaction).await.unwrap();
+        let mut connection = session.connection().await.unwrap();
+        match way {
+            0 => connection.exec_drop(CALL, ()).await.unwrap(),
+            1 => drop(connection.exec::<String, _, _>(CALL.to_owned(), ()).await.unwrap()),
+            2 => drop(connection.exec_first::<String, _, _>(CALL, ()).await.unwrap()),
+            3 => connection.exec_batch(CALL, [()]).await.unwrap(),
+            4 => connection.query_drop(format!("SELECT 1; {CALL}")).await.unwrap(),
+            5 => CALL.ignore(&mut *connection).await.unwrap(),
+            _ => {
+                let prepared = connection.prep(CALL).await.unwrap();
+                connection.exec_drop(&prepared, ()).await.unwrap();
+            }
+        }
+        drop(connection);
+        _ = transaction.commit().await.unwrap();
+        assert_eq!(server.balances().await, [100, 100], "{way}");
+    }
+
+    let mut count_checks = async || {
+        let count = root.query_first::<(String, u64), _>("SHOW GLOBAL STATUS LIKE 'Com_show_status'").await;
+        count.unwrap().unwrap().1
+    };
+    let before = count_checks().await;
+    run(&verdict, &bank, "UPDATE accounts SET balance = balance - 1 WHERE id = 1").await;
+    // After a refusal each branch reads the counter at its start. The count includes its own statement.
+    assert_eq!((count_checks().await - before, server.balances().await), (2, [99, 100]));
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB"]
 async fn only_a_resource_without_the_check_skips_it() {
     let node = node_that_follows_votes();
     let (server, verdict, bank) = start_bank(&node).await;
@@ -102,7 +141,8 @@ async fn a_rollback_before_the_branch_does_not_count() {
             connection.reset_connection(connection_resets);
             connection.query_drop("ROLLBACK").await.unwrap();
             drop(connection);
-            run(&verdict, &bank, "UPDATE accounts SET balance = balance - 1 WHERE id = 1").await;
+            // The second statement makes the branch check its counter.
+            run(&verdict, &bank, "UPDATE accounts SET balance = balance - 1 WHERE id = 1; DO 1").await;
         }
         assert_eq!(server.balances().await, [balance, 100]);
     }

@@ -7,7 +7,7 @@ pub(crate) mod finishing;
 pub(crate) mod kept_writes;
 pub(crate) mod location;
 pub(crate) mod name;
-mod procedures;
+pub(crate) mod procedures;
 mod release;
 mod session;
 pub(crate) mod settings;

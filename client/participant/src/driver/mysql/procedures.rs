@@ -1,7 +1,8 @@
 //! Notices a ROLLBACK in a stored procedure or a compound statement.
 //!
 //! The server refuses it in a branch, but a handler can swallow that error, and the work would then commit. The
-//! session's counter includes refused statements. We do not see the application's statements, so each branch checks it.
+//! session's counter includes refused statements. It is slow to read, so a branch skips the check if it has
+//! seen all its statements, and none can contain another.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -44,7 +45,37 @@ impl Rollbacks {
     }
 }
 
+/// False only for a single query or change. The server lets no function or trigger run ROLLBACK. A semicolon in a
+/// literal or a leading comment only costs the check.
+#[cfg(feature = "mysql")]
+pub(crate) fn may_hide_rollback(text: &[u8]) -> bool {
+    const PLAIN: [&[u8]; 6] = [b"SELECT", b"INSERT", b"UPDATE", b"DELETE", b"REPLACE", b"WITH"];
+    let text = text.trim_ascii();
+    let statement = text.strip_suffix(b";").unwrap_or(text);
+    let first_word = statement.split(u8::is_ascii_whitespace).next().unwrap_or_default();
+    statement.contains(&b';') || !PLAIN.iter().any(|word| word.eq_ignore_ascii_case(first_word))
+}
+
 /// The answer to [`Rollbacks::first_read`].
 pub(crate) fn count(rows: &[Row]) -> u64 {
     rows.first().and_then(|row| row.parse(1)).unwrap_or(0)
+}
+
+#[cfg(all(test, feature = "mysql"))]
+mod tests {
+    use super::may_hide_rollback;
+
+    #[test]
+    fn only_one_plain_statement_skips_the_check() {
+        let plain =
+            ["UPDATE a SET b = ?", "\n select 1;\n", "Insert\tINTO a VALUES (1)", "WITH a AS (SELECT 1) SELECT 2"];
+        let others = ["CALL pay()", "EXECUTE it", "update_all: BEGIN END", "/*!CALL pay()*/", "SELECT: LOOP", "", ";"];
+        for first in plain {
+            assert!(!may_hide_rollback(first.as_bytes()), "{first}");
+            for other in others {
+                assert!(may_hide_rollback(other.as_bytes()), "{other}");
+                assert!(may_hide_rollback(format!("{first}; {other};").as_bytes()), "{first}; {other};");
+            }
+        }
+    }
 }

@@ -11,7 +11,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
@@ -61,6 +64,8 @@ pub struct SessionBranch<D: Driver> {
     release: Option<Release>,
     /// Set if its rollback has left changes.
     damage: OnceLock<&'static str>,
+    /// Whether the application may have run a statement with a ROLLBACK inside.
+    may_hide_rollback: AtomicBool,
     state: Mutex<BranchState<D>>,
 }
 
@@ -125,6 +130,7 @@ impl<D: Driver> SessionBranch<D> {
             begun,
             release: database.release.filter(|_| transaction.is_called()),
             damage: OnceLock::new(),
+            may_hide_rollback: AtomicBool::new(false),
             state: Mutex::new(state),
         });
         transaction
@@ -140,6 +146,16 @@ impl<D: Driver> SessionBranch<D> {
 
     /// `None` after commit or rollback was requested.
     pub async fn connection(&self) -> Option<MappedMutexGuard<'_, D::Connection>> {
+        self.demand_rollback_check();
+        self.watched_connection().await
+    }
+
+    pub(crate) fn demand_rollback_check(&self) {
+        self.may_hide_rollback.store(true, Relaxed);
+    }
+
+    /// As [`Self::connection`], for a caller that calls [`Self::demand_rollback_check`] where it is due.
+    pub(crate) async fn watched_connection(&self) -> Option<MappedMutexGuard<'_, D::Connection>> {
         let state = self.state.lock().await;
         MutexGuard::try_map(state, |state| state.connection.as_mut().filter(|_| state.stage == BranchStage::Open)).ok()
     }
@@ -224,7 +240,11 @@ impl<D: Driver> SessionBranch<D> {
     async fn prepare_xa(&self, state: &mut BranchState<D>) -> Result<Voted, NotAnswered> {
         let Self { xa_name: name, .. } = self;
         if self.access == AccessMode::ReadWrite {
-            let check = self.database.rollbacks.check(state.rollbacks_before);
+            let check = if self.may_hide_rollback.load(Relaxed) {
+                self.database.rollbacks.check(state.rollbacks_before)
+            } else {
+                String::new()
+            };
             let insert = if state.has_row { String::new() } else { self.database.table.insert(name, false) + "; " };
             let end = match self.release {
                 Some(release) => release.statements(&self.database.table, name),

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use mysql_async::prelude::Queryable;
 use tokio::task::JoinHandle;
 use tonic::Status;
 use verdict_client::{CallError, Decision, Transaction, Verdict};

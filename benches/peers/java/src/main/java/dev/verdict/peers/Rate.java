@@ -7,6 +7,7 @@ import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.OutgoingCall;
 import dev.verdict.jta.VerdictDataSource;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.quarkus.internal.NarayanaHost;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
 import io.agroal.narayana.NarayanaTransactionIntegration;
@@ -34,6 +35,8 @@ public final class Rate implements ClosedLoad.Bank {
     private final TransactionManager manager;
     private final DataSource bank;
     private final DataSource shop;
+    /** Null for the peers. */
+    private VerdictTransactionManager verdict;
 
     private Rate(Options options) throws Exception {
         this.options = options;
@@ -43,13 +46,24 @@ public final class Rate implements ClosedLoad.Bank {
         manager = switch (options.get("--system")) {
             case "Narayana" -> Peers.startNarayana(folder);
             case "Atomikos" -> Peers.startAtomikos(folder);
-            default -> VerdictTransactionManager.builder(Verdict.builder().ignoreEnvironment()
-                    .nodes(List.of(options.get("--nodes").split(","))).build())
-                    .nameBranches(!options.get("--system").equals("Verdict without names")).build();
+            case "Verdict as in Quarkus" -> {
+                verdict = new NarayanaHost(settings()).manager();
+                yield Peers.startNarayana(folder);
+            }
+            default -> {
+                verdict = settings().build();
+                yield verdict;
+            }
         };
         bank = options.get("--postgres").isEmpty() ? null : openBank();
         String shopUrl = options.get("--mariadb").isEmpty() ? null : jdbcUrl("mariadb", "--mariadb");
         shop = shopUrl == null ? bank : pool("shop", new MariaDbDataSource(shopUrl), shopUrl);
+    }
+
+    private VerdictTransactionManager.Builder settings() {
+        return VerdictTransactionManager.builder(Verdict.builder().ignoreEnvironment()
+                .nodes(List.of(options.get("--nodes").split(","))).build())
+                .nameBranches(!options.get("--system").equals("Verdict without names"));
     }
 
     private DataSource openBank() throws SQLException {
@@ -67,7 +81,7 @@ public final class Rate implements ClosedLoad.Bank {
     private String jdbcUrl(String kind, String option) {
         String lockTimeout = kind.equals("postgresql") ? "&options=-c%20lock_timeout=5s"
                 : "&sessionVariables=innodb_lock_wait_timeout=5";
-        boolean needsTimeout = sharesRows && !(manager instanceof VerdictTransactionManager);
+        boolean needsTimeout = sharesRows && verdict == null;
         return options.jdbcUrl(kind, option) + (needsTimeout ? lockTimeout : "");
     }
 
@@ -81,7 +95,7 @@ public final class Rate implements ClosedLoad.Bank {
         }
         manager.begin();
         ClosedLoad.add(bank, thread, -1);
-        OutgoingCall call = OutgoingCall.begin((VerdictTransactionManager) manager, "shop").orElseThrow();
+        OutgoingCall call = OutgoingCall.begin(verdict, "shop").orElseThrow();
         call.end(Shop.credit(options, threads + thread, call.headers()).getHeaderField(IncomingCall.VOTES));
         manager.commit();
         return 1;
@@ -97,7 +111,7 @@ public final class Rate implements ClosedLoad.Bank {
 
     @Override
     public void credit(Shop.Request request) throws SQLException {
-        IncomingCall call = IncomingCall.join((VerdictTransactionManager) manager, request.headers()::get);
+        IncomingCall call = IncomingCall.join(verdict, request.headers()::get);
         if (call.refusal().isEmpty()) {
             ClosedLoad.add(shop, request.account(), 1);
         }
@@ -112,7 +126,7 @@ public final class Rate implements ClosedLoad.Bank {
         int payee = random.nextInt(SHARED_ACCOUNTS);
         Callable<Integer> work = () -> System.nanoTime() > end ? 0
                 : transfer(from, payer, from == bank ? shop : bank, payee);
-        if (manager instanceof VerdictTransactionManager verdict) {
+        if (verdict != null) {
             return verdict.retrying(Integer.MAX_VALUE, work::call);
         }
         for (int attempt = 1;; attempt++) {
@@ -129,7 +143,7 @@ public final class Rate implements ClosedLoad.Bank {
     }
 
     private DataSource pool(String name, XADataSource source, String url) throws SQLException {
-        if (manager instanceof VerdictTransactionManager verdict) {
+        if (verdict != null) {
             return VerdictDataSource.builder(verdict, name, source).minSize(threads).maxSize(threads).build();
         }
         if (options.get("--system").equals("Atomikos")) {
