@@ -28,6 +28,7 @@ export { Inbox } from "./events/inbox.js";
 export type { Effect, EventHandler, InboxCounts, InboxWindow } from "./events/inbox.js";
 export type { Applied } from "./events/inbox-order.js";
 export type { Order } from "./events/inbox-tables.js";
+export type { IsolationLevel } from "./guards/modes.js";
 export type { MysqlPool, MysqlPoolConnection, PostgresPool } from "./db/lease.js";
 export type { SagaMessage } from "./saga/message.js";
 export { MysqlResource } from "./db/resources/mysql.js";

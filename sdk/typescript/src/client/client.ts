@@ -5,6 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { checkOptions, isPlainObject } from "../core/options.js";
 import { checkText, diagnostic } from "../core/report.js";
 import { DatabaseCheck } from "../db/database-check.js";
+import { checkIsolationLevel } from "../guards/modes.js";
 import {
   type Decision, type Message, type Status, type TransactionStatus, markedXid, newXid, readDecision, readStatus, xidBytes, xidRandom,
 } from "../rpc/api.js";
@@ -40,7 +41,7 @@ export interface RetryOptions extends AtomicOptions {
   totalTimeoutMs?: number;
 }
 
-const TRANSACTION_OPTIONS = ["voteTimeoutMs", "session", "independent"];
+const TRANSACTION_OPTIONS = ["voteTimeoutMs", "session", "independent", "isolationLevel"];
 const ATOMIC_OPTIONS = [...TRANSACTION_OPTIONS, "key", "timeoutMs"];
 const DEFAULT_ATTEMPTS = 10;
 const FIRST_PAUSE_MS = 10;
@@ -88,6 +89,7 @@ export class Client {
   }
 
   #newTransaction(options: TransactionOptions): Transaction {
+    checkIsolationLevel(options.isolationLevel);
     const { holds, xidClock } = this.caller;
     if (!holds.start()) return new Transaction(this, newXid(xidClock.nowMs()), options);
     const xid = markedXid(xidClock.nowMs(), xidRandom(7));

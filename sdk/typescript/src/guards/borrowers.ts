@@ -6,13 +6,20 @@
 
 import type { Control } from "./statements.js";
 
-const MAX_WAIT_MS = 3000;
+/** An open transaction that sends nothing for this long probably waits for one that waits for it. */
+const MAX_IDLE_MS = 3000;
+const NO_TURN = "a transaction of the pool has waited for another, which shares its connection: nest it through that one";
 
 export class Borrowers {
   /** The one with an open transaction. */
   #owner: object | undefined;
   /** Whether another one has sent a statement during that transaction. */
   #isShared = false;
+  /** The last statement of the open transaction, until it ends. */
+  #running: Promise<unknown> | undefined;
+  #lastProgress = 0;
+  /** Those whose BEGIN was refused. A library then sends ROLLBACK, and throws that statement's error instead. */
+  readonly #refused = new WeakSet<object>();
   /** For each whose BEGIN waits. */
   readonly #waiting = new Map<object, { turn: Promise<void>; start(): void }>();
 
@@ -31,23 +38,42 @@ export class Borrowers {
     if (this.#owner === borrower) return undefined;
     let start!: () => void;
     const turn = new Promise<boolean>((resolve) => {
-      const timer = setTimeout(resolve, MAX_WAIT_MS, false);
+      const check = () => {
+        const idleMs = this.#running ? 0 : performance.now() - this.#lastProgress;
+        if (idleMs >= MAX_IDLE_MS) resolve(false);
+        else timer = setTimeout(check, MAX_IDLE_MS - idleMs);
+      };
+      let timer = setTimeout(check, MAX_IDLE_MS);
       start = () => {
         clearTimeout(timer);
         resolve(true);
       };
     }).then((hasTurn) => {
       this.#waiting.delete(borrower);
-      if (!hasTurn) this.fail("a transaction of the pool has waited for another, which shares its connection: nest it through that one");
+      if (hasTurn) return;
+      this.#refused.add(borrower);
+      this.fail(NO_TURN);
     });
     this.#waiting.set(borrower, { turn, start });
     return turn;
+  }
+
+  /** A long queue or a slow statement is no reason to refuse those that wait, so the open transaction's progress counts. */
+  watch(borrower: object, statement: Promise<unknown>): void {
+    if (this.#owner !== borrower) return;
+    this.#running = statement;
+    const note = () => {
+      this.#lastProgress = performance.now();
+      if (this.#running === statement) this.#running = undefined;
+    };
+    statement.then(note, note);
   }
 
   /** Called right before a statement is sent. */
   admit(borrower: object, control: Control | undefined): void {
     if (!this.#owner) return;
     if (this.#owner !== borrower) {
+      if (this.#refused.has(borrower)) this.fail(NO_TURN);
       if (control) this.fail("COMMIT or ROLLBACK without BEGIN would end the transaction of another connection of the pool");
       this.#isShared = true;
     } else if (control === "rollback" && this.#isShared) {

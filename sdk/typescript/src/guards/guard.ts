@@ -14,6 +14,9 @@ import { messageOf } from "../core/report.js";
 import { hasMethod } from "../core/shapes.js";
 import { DEADLOCK, explainImplicitCommit, hasErrno } from "../db/mysql-server.js";
 import { Borrowers } from "./borrowers.js";
+import {
+  type IsolationLevel, type Modes, SET_LEVEL_EARLIER, TOO_LATE, explainLateModes, includesModes, mayInherit, readModes, writeModes,
+} from "./modes.js";
 import { type Dialect, type Reading, readSql, sqlOf } from "./statements.js";
 
 export type DriverConnection = Record<string, unknown> & { query(...values: unknown[]): unknown };
@@ -29,7 +32,9 @@ export type Restart = (settings: string[]) => Promise<unknown>;
 const SAVEPOINT = "SAVEPOINT verdict_nested";
 /** Takes no snapshot, and fails in a transaction that has failed. */
 const POSTGRES_NO_OP = "SET LOCAL verdict.nested = 'first'";
-const TOO_LATE = "the isolation level and the access mode can only be set before the first statement of a branch";
+const MYSQL_NO_OP = "DO 0";
+/** Knex sends it once, on the first connection that it takes from a pool of `pg`. */
+const KNEX_VERSION_QUERY = "select version();";
 /** Methods of `mysql2` that stand for a statement. */
 const STATEMENTS = new Map([["beginTransaction", "BEGIN"], ["commit", "COMMIT"], ["rollback", "ROLLBACK"]]);
 const OWNERS_METHODS = ["release", "end", "destroy", "close", "reset", "changeUser"];
@@ -37,6 +42,9 @@ const OWNERS_METHODS = ["release", "end", "destroy", "close", "reset", "changeUs
 const MAX_ERRORS = 16;
 
 const guards = new WeakMap<object, Guard<object>>();
+
+/** Unlike SET SESSION TRANSACTION. */
+const isForNextTransaction = (setting: string) => setting.startsWith("set transaction");
 
 /** The guard whose `connection` this is. */
 export function guardOf(connection: unknown): Guard<object> | undefined {
@@ -70,8 +78,14 @@ export class Guard<Connection extends object> {
   #nested: { isFirst: boolean; mayStayOpen: boolean; hasModes: boolean; lastError?: string } | undefined;
   /** The SET TRANSACTION statements that a restart has to repeat. */
   #settings: string[] = [];
-  /** Why a further transaction of a library would not get the options that it has without a branch. */
-  #conflict: string | undefined;
+  /** What the branch has in place of the session's defaults. */
+  #modes: Modes = {};
+  /** By borrower, what its SET TRANSACTION has asked for its next transaction. */
+  readonly #announced = new WeakMap<object, Modes>();
+  /** Whether `#modes` are those of a library's transaction that has committed. A further one may expect the defaults. */
+  #hasInheritedModes = false;
+  /** Whether a statement has changed the session's defaults, which a further transaction would expect. */
+  #hasNewDefaults = false;
   #restarting: Promise<unknown> | undefined;
   #fault: string | undefined;
 
@@ -139,6 +153,12 @@ export class Guard<Connection extends object> {
   adopt(): void {
     [this.#nested, this.#isEmpty] = [undefined, false];
     this.#borrowers.passTurn();
+  }
+
+  /** Sets the level of the whole branch, which must be empty. */
+  async setLevel(level: IsolationLevel): Promise<void> {
+    await this.#track("query", [`START TRANSACTION ISOLATION LEVEL ${level}`], this);
+    this.adopt();
   }
 
   /** Checks a statement whose result is a stream. The caller sends it. */
@@ -220,6 +240,7 @@ export class Guard<Connection extends object> {
 
   async #track(method: string, values: unknown[], borrower: object): Promise<unknown> {
     const running = this.#run(method, values, borrower);
+    this.#borrowers.watch(borrower, running);
     this.#running.add(running);
     try {
       const result = await running;
@@ -227,6 +248,7 @@ export class Guard<Connection extends object> {
       return result;
     } catch (error) {
       explainImplicitCommit(error);
+      explainLateModes(error, sqlOf(values[0]));
       this.lastError = error;
       if (this.errors.length < MAX_ERRORS) this.errors.push(error);
       if (this.#isFinishing) this.#fault ??= `a statement that was not awaited has failed: ${messageOf(error)}`;
@@ -245,6 +267,8 @@ export class Guard<Connection extends object> {
     while (this.#restarting) await this.#restarting;
     this.#checkOpen();
     if (reading.control === "unsupported") this.#refuseControl();
+    const setting = reading.setTransaction && this.#setTransaction(reading.setTransaction, borrower);
+    if (setting) return setting;
     this.#borrowers.admit(borrower, reading.control);
     if (reading.control) {
       try {
@@ -253,15 +277,31 @@ export class Guard<Connection extends object> {
         if (!this.#nested && this.#borrowers.isInTransaction(borrower)) this.#borrowers.passTurn();
       }
     }
-    if (reading.setTransaction && this.#isEmpty && !this.#nested) {
-      return this.#restartWith([...this.#settings, reading.setTransaction]);
+    if (values[0] === KNEX_VERSION_QUERY && this.#isEmpty && !this.#nested) {
+      // Its snapshot would keep the first transaction from choosing an isolation level.
+      return (await Promise.all([this.#raw[method]!(...values), this.#restartWith(this.#settings)]))[0];
     }
-    if (reading.setsDefaults) this.#conflict = "set those of the session when its pool connects";
+    this.#hasNewDefaults ||= Boolean(reading.setsDefaults);
     this.#isEmpty = false;
     return this.#raw[method]!(...values);
   }
 
-  async #begin({ modes }: Reading, statement: unknown, borrower: object): Promise<unknown> {
+  /** MariaDB and MySQL refuse this statement within a transaction. Undefined if the server has to reply. */
+  #setTransaction(statement: string, borrower: object): unknown {
+    const canRestart = this.#isEmpty && !this.#nested;
+    if (isForNextTransaction(statement)) {
+      const asked = readModes(statement);
+      const isHeld = includesModes(this.#modes, asked) && writeModes(asked) !== "";
+      if (canRestart || isHeld) this.#announced.set(borrower, { ...this.#announced.get(borrower), ...asked });
+      if (isHeld) return this.#raw.query!(MYSQL_NO_OP);
+    }
+    return canRestart ? this.#restartWith([...this.#settings, statement]) : undefined;
+  }
+
+  async #begin(reading: Reading, statement: unknown, borrower: object): Promise<unknown> {
+    const asked = { ...this.#announced.get(borrower), ...readModes(reading.modes) };
+    this.#announced.delete(borrower);
+    const modes = writeModes(asked);
     const isPostgres = this.#dialect === "postgres";
     // PostgreSQL accepts a BEGIN within a transaction and applies its options, so programs may send one without a COMMIT.
     // Knex and Drizzle pass objects, not strings. On a connection of a pool, work without its COMMIT is not kept.
@@ -269,13 +309,19 @@ export class Guard<Connection extends object> {
     if (this.#nested?.mayStayOpen && this.#nested.hasModes) [this.#nested, this.#isEmpty] = [undefined, false];
     // With two at a time, the rollback of one would undo work of the other.
     if (this.#nested) this.#fail("a nested transaction is already open: await it, or nest the next one through it");
-    if (this.#conflict) this.#fail(`${TOO_LATE}: ${this.#conflict}`);
-    const isFirst = this.#isEmpty;
-    if (modes && !isFirst) return mayStayOpen ? this.#raw.query!(statement) : this.#fail(TOO_LATE);
+    if (this.#hasNewDefaults) this.#fail(`${TOO_LATE}: set those of the session when its pool connects`);
+    if (this.#hasInheritedModes && !mayInherit(this.#modes, asked)) {
+      this.#fail(`${TOO_LATE}: an earlier transaction has set them, so nest the next one through it, or ${SET_LEVEL_EARLIER}`);
+    }
+    const [isFirst, lacksModes] = [this.#isEmpty, !includesModes(this.#modes, asked)];
+    if (lacksModes && !isFirst) return mayStayOpen ? this.#raw.query!(statement) : this.#fail(`${TOO_LATE}: ${SET_LEVEL_EARLIER}`);
     this.#nested = { isFirst, mayStayOpen, hasModes: Boolean(modes) };
-    // SET TRANSACTION would fail within a savepoint.
-    if (isPostgres && isFirst) return this.#raw.query!(modes ? `SET TRANSACTION ${modes}` : POSTGRES_NO_OP);
-    const restarted = modes && this.#restartWith([...this.#settings, `SET TRANSACTION ${modes}`]);
+    if (isPostgres && isFirst) {
+      this.#modes = asked;
+      // SET TRANSACTION would fail within a savepoint.
+      return this.#raw.query!(modes ? `SET TRANSACTION ${modes}` : POSTGRES_NO_OP);
+    }
+    const restarted = lacksModes && this.#restartWith([...this.#settings, `set transaction ${modes}`]);
     return (await Promise.all([restarted, this.#raw.query!(SAVEPOINT)]))[1];
   }
 
@@ -293,9 +339,7 @@ export class Guard<Connection extends object> {
       return this.#restartWith([]);
     }
     const statements = [...(control === "rollback" ? [`ROLLBACK TO ${SAVEPOINT}`] : []), `RELEASE ${SAVEPOINT}`];
-    if (nested.isFirst && (nested.hasModes || this.#settings.some((each) => each.startsWith("set transaction")))) {
-      this.#conflict = "an earlier transaction has set them, so nest the next one through it";
-    }
+    if (nested.isFirst) this.#hasInheritedModes = writeModes(this.#modes) !== "";
     let result: unknown;
     this.#isEmpty = false;
     for (const sql of nested.isFirst && isPostgres ? [POSTGRES_NO_OP] : statements) {
@@ -313,6 +357,7 @@ export class Guard<Connection extends object> {
 
   #restartWith(settings: string[]): Promise<unknown> {
     [this.#settings, this.hasWritten] = [settings, false];
+    this.#modes = readModes(settings.filter(isForNextTransaction).join());
     const restarted = this.restart!(settings);
     this.#restarting = restarted.then(undefined, (error: unknown) => {
       this.#fault ??= `the branch could not begin anew: ${messageOf(error)}`;

@@ -1,5 +1,7 @@
 /** Finds the statements in a text of SQL that begin, end or configure a transaction. */
 
+import { MODE } from "./modes.js";
+
 export type Dialect = "postgres" | "mysql";
 
 /** `unsupported` begins or ends a transaction in a way that a savepoint cannot imitate. */
@@ -30,7 +32,6 @@ const CONTINUATION = /[ \t\f]*(?:--[^\n\r]*)?[\n\r](?:\s|--[^\n\r]*[\n\r])*'/y;
 /** Most texts. They need no tokens. */
 const SINGLE_DATA_STATEMENT = /^\s*(?:select|insert|update|delete|with)\s[^;]*$/i;
 const CONTROL = /^(begin|start transaction|commit|end|rollback|abort|xa|prepare transaction)(?: work| transaction)?(?: (.*))?$/;
-const MODE = /isolation level (?:serializable|repeatable read|read (?:un)?committed)|read only|read write|(?:not )?deferrable/g;
 const DEFAULTS = {
   postgres: /^set (session characteristics|(session )?default_transaction_)/,
   mysql: /^set ((session|local) transaction|.*\b(tx|transaction)_(isolation|read_only) (: )?=)/,

@@ -3,6 +3,7 @@
 import type { AtomicOptions, Client, Session } from "../client/client.js";
 import { type Awaitable, NeededCalls, WatchedPromise } from "../core/awaited.js";
 import { diagnostic, messageOf } from "../core/report.js";
+import { type IsolationLevel, SET_LEVEL_EARLIER, checkIsolationLevel } from "../guards/modes.js";
 import type { Connect } from "../db/lease.js";
 import {
   type Decision, type Outcome, type Settlement, type TransactionStatus, markedXid, newXid, payloadBytes, readDecision, readStatus,
@@ -36,6 +37,8 @@ export interface TransactionOptions {
   session?: Session;
   /** Makes a transaction of its own within another one, or within a request that has joined one. It commits even if that one aborts. */
   independent?: boolean;
+  /** The level of each database branch of this process. Default: that of the branch's session. */
+  isolationLevel?: IsolationLevel;
 }
 
 /** How a branch that the client drives itself has voted. */
@@ -118,6 +121,8 @@ export class Transaction implements TransactionScope {
   readonly calls: Calls;
   /** @internal */
   readonly sessions = new SharedSessions();
+  /** @internal */
+  isolationLevel: IsolationLevel | undefined;
   readonly #kept = new KeptConnections();
   readonly #hooks = new Hooks();
   readonly #branches: Branch[] = [];
@@ -157,6 +162,7 @@ export class Transaction implements TransactionScope {
     request?: IncomingCall,
   ) {
     this.#request = request;
+    this.isolationLevel = options.isolationLevel;
     this.calls = request?.calls ?? new Calls();
     this.sessions.isShared = request !== undefined;
     this.#isUndated = !request && client.caller.xidClock.mustAsk;
@@ -361,6 +367,7 @@ export class Transaction implements TransactionScope {
       if (options.key !== undefined || options.session) {
         throw new Error("an atomic that joins a transaction has no key or session: pass it to the outermost one, or { independent: true }");
       }
+      this.#requireLevel(options.isolationLevel);
       if (client !== this.client) await this.checkCluster(client);
       const value = await runInScope(this, async () => await work(this));
       if (this.decision) throw new Aborted(this.id, this.decision);
@@ -372,6 +379,15 @@ export class Transaction implements TransactionScope {
     } finally {
       this.#joinedBlocks -= 1;
     }
+  }
+
+  /** A branch that has begun cannot change its level, so an inner `atomic` can choose one only before the first. */
+  #requireLevel(level: IsolationLevel | undefined): void {
+    if (level === undefined || level === this.isolationLevel) return;
+    checkIsolationLevel(level);
+    const hasSession = this.#beginning.size > 0 || this.#branches.some(({ local }) => local);
+    if (this.isolationLevel || hasSession) throw new Error(`the transaction has begun with another level than ${level}: ${SET_LEVEL_EARLIER}`);
+    this.isolationLevel = level;
   }
 
   /**

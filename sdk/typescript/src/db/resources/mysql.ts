@@ -19,6 +19,7 @@ import {
   COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, XAER_RMFAIL, checkServer, createTables, hasErrno, isEmptyDatabase, isMysqlError, probe,
   sourceCodeOf,
 } from "../mysql-server.js";
+import { isolate } from "./isolation.js";
 import { type Borrow, borrowing, joiningMysqlPool, plainly } from "./joining.js";
 import { KEPT_WRITES, hasRollbackWarning, isOnlyTemporary } from "./kept-writes.js";
 
@@ -190,7 +191,8 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
       if (!this.hasTable && !readOnly) await this.#createTable(mysqlDriver(connection));
       return startBranch(branch, (sql) => runControl(connection, sql));
     });
-    return new MysqlSession(this.resource, branch.isNamed ? transaction.kept.wrap(lease) : lease, branch, evidence, this.history);
+    const kept = branch.isNamed ? transaction.kept.wrap(lease) : lease;
+    return isolate(transaction, new MysqlSession(this.resource, kept, branch, evidence, this.history));
   }
 
   async #createTable(db: Driver): Promise<void> {
@@ -280,7 +282,11 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
       }
       if (this.#state === "busy") this.#state = "prepared";
       if (!this.#detaches) return { vote: "PREPARED", payload };
-      if (await this.#hasDetached()) return { vote: "PREPARED", payload: `0${this.branch.origin}` };
+      if (await this.#hasDetached()) {
+        // Only the end of a transaction undoes a SET TRANSACTION. Without it, the pool's next user would inherit the level.
+        if (this.#restarts > 0) await runControl(this.lease.connection, COMMIT);
+        return { vote: "PREPARED", payload: `0${this.branch.origin}` };
+      }
       await this.settle("ABORTED");
       return { vote: "REFUSED", reason: { text: `${this.resource}: ${STILL_ATTACHED}` } };
     } catch (error) {

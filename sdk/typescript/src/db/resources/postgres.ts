@@ -16,6 +16,7 @@ import { postgresDriver } from "../driver.js";
 import { type Connect, type Lease, type PostgresPool, takeLive } from "../lease.js";
 import { type PoolConnection, type QueryResult, type Queryable, type ServerError, isServerError } from "../postgres-types.js";
 import { IS_LOGIN_ROLE, LEAVE_ROLE_FOR_PREPARE, MAY_HAVE_TRIGGERS } from "./deferred-triggers.js";
+import { isolate } from "./isolation.js";
 import { borrowing, joiningPostgresPool, plainly } from "./joining.js";
 import {
   type KnownServer, STARTED_AT, UNDO, isOutsideOfTransaction, isRaisedByPrepare, isWrongAssumption, selectEvidence,
@@ -123,7 +124,7 @@ export async function beginPostgres<Connection extends PoolConnection>(
   });
   const lease = namedBegin ? transaction.kept.wrap(taken) : taken;
   const name = nameOf(cluster, transaction.id, number);
-  return new PostgresSession(resource, connect, lease, name, transaction.work, namedBegin, transaction.isJoined);
+  return isolate(transaction, new PostgresSession(resource, connect, lease, name, transaction.work, namedBegin, transaction.isJoined));
 }
 
 /** A session in which the application works on its branch. */
