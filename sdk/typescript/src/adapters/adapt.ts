@@ -10,6 +10,8 @@ import type { Queryable } from "../db/postgres-types.js";
 import { type DriverConnection, type Guard, guardOf } from "../guards/guard.js";
 import { mysqlPoolSize } from "./drivers/mysql2.js";
 import { postgresPoolSize } from "./drivers/pg.js";
+import { isDrizzle } from "./drizzle.js";
+import { isKnex, knexDialect } from "./knex.js";
 import type { OrmHandle } from "./orm.js";
 import { prismaHandle } from "./prisma.js";
 import { findSequelize } from "./sequelize.js";
@@ -34,14 +36,14 @@ export function adapt(db: unknown, pools: PoolRule = "refuse"): Adapter {
   if (hasMethod(db, "run") && ["postgres", "mysql"].includes((db as Driver).dialect)) return db as Driver;
   const orm = ormHandleOf(db);
   if (orm) return ormDriver(orm, pools);
-  if (hasMethod(db, "$with")) {
-    const client = (db as { session?: { client?: unknown } }).session?.client;
+  if (isDrizzle(db)) {
+    const client = db.session?.client;
     if (isSqlite(client)) throw new TypeError("with Drizzle over SQLite, pass db.$client");
     return adapt(client, pools);
   }
-  if (hasMethod(db, "raw") && hasMethod((db as KnexTransaction).client, "acquireConnection")) {
+  if (isKnex(db)) {
     refusePool(!hasMethod(db, "isCompleted"));
-    return knexDriver(db as KnexTransaction);
+    return knexDriver(db as unknown as KnexTransaction);
   }
   if (hasMethod(db, "query") && hasMethod(db, "escapeId")) {
     if (!hasMethod(db, "execute")) throw new TypeError("the package mysql is not supported: use mysql2");
@@ -71,8 +73,8 @@ export function findConnection(database: unknown, use: (connection: DriverConnec
   const guard = guardOf(db) ?? guardOf(db.connection);
   if (guard) {
     use(db, guard);
-  } else if (hasMethod(db, "$with")) {
-    findConnection((db.session as { client: unknown }).client, use);
+  } else if (isDrizzle(database)) {
+    findConnection(database.session?.client, use);
   } else if (hasMethod(db, "isCompleted")) {
     // A transaction of Knex returns its own connection, which needs no release.
     void (database as KnexTransaction).client.acquireConnection().then((taken) => findConnection(taken, use));
@@ -83,11 +85,8 @@ export function findConnection(database: unknown, use: (connection: DriverConnec
 
 function knexDriver(knex: KnexTransaction): Adapter {
   const { client } = knex;
-  if (!["pg", "mysql2"].includes(client.driverName)) {
-    throw new TypeError(`Knex with the client ${client.driverName} is not supported: use pg or mysql2`);
-  }
   return {
-    dialect: client.driverName === "pg" ? "postgres" : "mysql",
+    dialect: knexDialect(client.driverName),
     isSurelyInTransaction: () => hasMethod(knex, "isCompleted"),
     // Not `raw`: the application's postProcessResponse may rename the columns.
     async run(sql, values) {

@@ -5,16 +5,20 @@ import type { Guard } from "../guards/guard.js";
 import type { Dialect } from "../guards/statements.js";
 import { type BranchHooks, NO_AFTER_COMMIT } from "../transaction/hooks.js";
 
-/** The pool and the connection behind an object of an ORM. */
-export interface OrmHandle {
-  name: "TypeORM" | "Sequelize" | "Prisma";
+/** The pool of a library. */
+export interface ConnectionSource {
   dialect: Dialect;
+  /** Takes a connection to the primary. */
+  connect: Connect<object>;
+}
+
+/** The pool and the connection behind an object of an ORM. */
+export interface OrmHandle extends ConnectionSource {
+  name: "TypeORM" | "Sequelize" | "Prisma";
   /** Also true after the transaction's end. */
   isTransaction: boolean;
   /** The driver's connection, while the object may use it. */
   connection(): object | undefined;
-  /** Takes a connection to the primary from the ORM's pool. */
-  connect: Connect<object>;
 }
 
 /** Begins the branch. `connection` has the form that the ORM knows from its pool. */
@@ -24,11 +28,25 @@ export type OpenBranch = () => Promise<{ connection: object; guard: Guard<object
 export interface Lent {
   connection: object;
   guard: Guard<object>;
+  /** What `CurrentTransaction` has returned to the borrower. */
+  owner: object;
   release(): void;
 }
 
 /** Undefined outside of a transaction. */
 export type Lend = () => Promise<Lent> | undefined;
+
+/** The same object for all work of one transaction or request. Undefined outside of a transaction. */
+export type CurrentTransaction = () => object | undefined;
+
+/**
+ * Some packages give each query the library's transaction from a context of their own. If that began outside the current
+ * transaction, the query would commit with it. `lent` is the loan that the query uses, if any.
+ */
+export function refuseOuterContext(source: string, lent: Lent | undefined, current: object | undefined): void {
+  if (!current || lent?.owner === current) return;
+  throw new Error(`${source} has a transaction that began outside of this one: replace the outermost one with atomic or @Transactional`);
+}
 
 /** The ORM's transaction is a savepoint, at whose end it would run the hook. */
 export function refuseAfterCommit(guard: Guard<object>): never {

@@ -18,6 +18,11 @@ const owners = new WeakMap<Nested, object>();
 
 const rootOf = (transaction: Nested): Nested => (transaction.parent ? rootOf(transaction.parent) : transaction);
 
+export function isInNamespace(sequelize: ClsSequelize, transaction: Nested): boolean {
+  const found = sequelize.Sequelize._cls?.get("transaction");
+  return Boolean(found) && rootOf(found!) === rootOf(transaction);
+}
+
 /** Refuses a query that would end with another transaction than its own. */
 export class NamespaceGuard {
   /** For each transaction with an open branch here: what the namespace had before. */

@@ -6,8 +6,11 @@ import { DEADLOCK, hasErrno } from "../db/mysql-server.js";
 import type { Guard } from "../guards/guard.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { keepPostgresAlive } from "./drivers/pg.js";
-import { type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit } from "./orm.js";
-import { type ClsSequelize, NamespaceGuard } from "./sequelize-cls.js";
+import {
+  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit,
+  refuseOuterContext,
+} from "./orm.js";
+import { type ClsSequelize, NamespaceGuard, isInNamespace } from "./sequelize-cls.js";
 
 const SEQUELIZE: Library = { name: "Sequelize", versions: "6" };
 
@@ -130,7 +133,7 @@ function insertWithoutFunctions(sequelize: Sequelize, isBranch: (connection: obj
   };
 }
 
-export function joinSequelize(sequelize: Sequelize, lend: Lend): void {
+export function joinSequelize(sequelize: Sequelize, lend: Lend, currentTransaction: CurrentTransaction): void {
   const pool = sequelize.connectionManager;
   const loans = new WeakMap<object, Lent>();
   const present = (lent: Lent) => {
@@ -145,6 +148,9 @@ export function joinSequelize(sequelize: Sequelize, lend: Lend): void {
   // The first query of a transaction begins it, before the application gets it.
   sequelize.addHook("beforeQuery", ({ transaction }) => {
     const lent = transaction && loans.get(transaction.connection);
+    if (transaction && isInNamespace(sequelize, transaction)) {
+      refuseOuterContext("the CLS namespace of Sequelize", lent ?? undefined, currentTransaction());
+    }
     if (lent) Object.assign(transaction, { afterCommit: () => refuseAfterCommit(lent.guard) });
   });
 }

@@ -14,10 +14,15 @@ export function pinRepositories(branchManager: unknown): void {
   }
 }
 
+/** The runner that the package's context gives to each repository, if there is one. */
+export function runnerInContext(dataSource: object): { isTransactionActive: boolean } | undefined {
+  if (!(REGISTERED in dataSource)) return undefined;
+  return (dataSource as unknown as { manager: { queryRunner?: { isTransactionActive: boolean } } }).manager.queryRunner;
+}
+
 /** A method that was part of its caller's transaction would commit by itself. */
 export function refuseOuterTransaction(resource: string, dataSource: object): void {
-  const { manager } = dataSource as { manager: { queryRunner?: { isTransactionActive: boolean } } };
-  if (REGISTERED in dataSource && manager.queryRunner?.isTransactionActive) {
+  if (runnerInContext(dataSource)?.isTransactionActive) {
     throw new Error(`${resource}: a branch does not join the caller's @Transactional: replace the outermost one with atomic`);
   }
 }

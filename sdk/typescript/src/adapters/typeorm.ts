@@ -8,8 +8,11 @@ import type { MysqlPoolConnection, PostgresPool } from "../db/lease.js";
 import type { Dialect } from "../guards/statements.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { connectPostgres } from "./drivers/pg.js";
-import { type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit } from "./orm.js";
-import { pinRepositories } from "./typeorm-transactional.js";
+import {
+  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit,
+  refuseOuterContext,
+} from "./orm.js";
+import { pinRepositories, runnerInContext } from "./typeorm-transactional.js";
 
 const TYPEORM: Library = { name: "TypeORM", versions: "1 or 0.3" };
 
@@ -94,7 +97,7 @@ export async function probeTypeOrm(dataSource: { createQueryRunner(): unknown })
   throw unsupportedVersion(TYPEORM, "its query runner ignores databaseConnection");
 }
 
-export function joinTypeOrm(dataSource: object, dialect: Dialect, lend: Lend): void {
+export function joinTypeOrm(dataSource: object, dialect: Dialect, lend: Lend, currentTransaction: CurrentTransaction): void {
   requireMembers(TYPEORM, dataSource, ["driver.obtainSlaveConnection", "subscribers.push"]);
   const { driver, subscribers } = dataSource as { driver: Record<string, () => Promise<unknown>>; subscribers: object[] };
   const loans = new WeakMap<object, Lent>();
@@ -107,6 +110,10 @@ export function joinTypeOrm(dataSource: object, dialect: Dialect, lend: Lend): v
     driver[method] = () => lend()?.then(present) ?? obtain();
   }
   subscribers.push({
+    beforeQuery({ queryRunner }: { queryRunner: { databaseConnection: object } }) {
+      if (queryRunner !== (runnerInContext(dataSource) as unknown)) return;
+      refuseOuterContext("typeorm-transactional", loans.get(queryRunner.databaseConnection), currentTransaction());
+    },
     beforeTransactionCommit({ queryRunner }: { queryRunner: { databaseConnection: object } }) {
       const lent = loans.get(queryRunner.databaseConnection);
       if (lent && hasCommitSubscriber(dataSource)) refuseAfterCommit(lent.guard);

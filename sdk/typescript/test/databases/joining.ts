@@ -4,24 +4,28 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { inspect, promisify } from "node:util";
 import { sql } from "drizzle-orm";
+import { mysqlTable, text as mysqlText } from "drizzle-orm/mysql-core";
 import { drizzle as drizzleMysql } from "drizzle-orm/mysql2";
-import { drizzle } from "drizzle-orm/node-postgres";
-import createKnex from "knex";
-import { DataTypes, Sequelize } from "sequelize";
+import { type NodePgDatabase, drizzle } from "drizzle-orm/node-postgres";
+import { type PgTable, pgTable, text as pgText } from "drizzle-orm/pg-core";
+import createKnex, { type Knex } from "knex";
+import { DataTypes, Sequelize, type Transaction } from "sequelize";
 import { DataSource, EntitySchema } from "typeorm";
-import { Aborted, MysqlResource, PostgresResource, instrumentPrisma, joinTransactions } from "verdict-client";
+import { Aborted, MysqlResource, PostgresResource, joinTransactions } from "verdict-client";
 import { execute } from "../servers.js";
 import { createPrisma } from "./orm-stacks.js";
 import { asService } from "./serving.js";
 import { LIMIT, bankUrl, client, closing, column, mysqlPool, postgresPool, shopUrl } from "./shared.js";
 
 type Save = (name: string) => PromiseLike<unknown>;
+type Level = "READ UNCOMMITTED" | "SERIALIZABLE";
 
 interface Library {
   save: Save;
   /** The library's own transaction. */
-  locally(work: (save: Save) => Promise<unknown>): Promise<unknown>;
+  locally(work: (save: Save) => Promise<unknown>, level?: Level): Promise<unknown>;
 }
 
 await execute(bankUrl, "CREATE TABLE entry (name varchar(50) PRIMARY KEY, at timestamp)");
@@ -38,10 +42,11 @@ function openDriver(url: string): Library {
   type Connection = { query(sql: string): Promise<unknown>; release(): void };
   return {
     save: (name) => (url === bankUrl ? bank.pool.query(insert(name)) : shop.pool.execute(insert(name))),
-    async locally(work) {
+    async locally(work, level) {
       const connection: Connection = await (url === bankUrl ? bank.pool.connect() : shop.pool.getConnection());
       try {
-        await connection.query("BEGIN");
+        if (level && url === shopUrl) await connection.query(`SET TRANSACTION ISOLATION LEVEL ${level}`);
+        await connection.query(level && url === bankUrl ? `BEGIN ISOLATION LEVEL ${level}` : "BEGIN");
         await work((name) => connection.query(insert(name)));
         await connection.query("COMMIT");
       } catch (error) {
@@ -54,27 +59,51 @@ function openDriver(url: string): Library {
   };
 }
 
-function openKnex(url: string): Library {
-  const knex = createKnex(url === bankUrl ? { client: "pg", connectionPool: bank.pool } : { client: "mysql2", connectionPool: shop.pool });
+const lowerCaseOptions = (level?: Level) => level && { isolationLevel: level.toLowerCase() as Lowercase<Level> };
+
+function useKnex(knex: Knex): Library {
   return {
     save: (name) => knex("entry").insert({ name }),
-    locally: (work) => knex.transaction((trx) => work((name) => trx("entry").insert({ name }))),
+    locally: (work, level) => knex.transaction((trx) => work((name) => trx("entry").insert({ name })), lowerCaseOptions(level)),
   };
 }
 
-function openDrizzle(url: string): Library {
-  const db = url === bankUrl ? drizzle(bank.pool) : (drizzleMysql(shop.pool) as unknown as ReturnType<typeof drizzle>);
+function openKnexOverPool(url: string): Library {
+  return useKnex(createKnex(url === bankUrl ? { client: "pg", connectionPool: bank.pool } : { client: "mysql2", connectionPool: shop.pool }));
+}
+
+async function openKnex(url: string) {
+  const orm = createKnex({ client: url === bankUrl ? "pg" : "mysql2", connection: url, pool: { min: 0, max: 1 } });
+  closing.push(() => orm.destroy());
+  const earlierCopy = orm.withUserParams({});
+  return { ...useKnex(await joinTransactions(client, resourceOf(url), orm)), orm, earlierCopy };
+}
+
+function useDrizzle(database: object): Library {
+  const db = database as NodePgDatabase;
   return {
     save: (name) => db.execute(sql.raw(insert(name))),
-    locally: (work) => db.transaction((tx) => work((name) => tx.execute(sql.raw(insert(name))))),
+    locally: (work, level) => db.transaction((tx) => work((name) => tx.execute(sql.raw(insert(name)))), lowerCaseOptions(level)),
   };
+}
+
+const openDrizzleOverPool = (url: string) => useDrizzle(url === bankUrl ? drizzle(bank.pool) : drizzleMysql(shop.pool));
+
+async function openDrizzle(url: string) {
+  const orm = url === bankUrl ? drizzle(postgresPool(url, { max: 1 })) : drizzleMysql(mysqlPool(url, { connectionLimit: 1 }).pool);
+  const table = url === bankUrl ? pgTable("entry", { name: pgText() }) : mysqlTable("entry", { name: mysqlText() });
+  const earlierQuery = (orm as NodePgDatabase).insert(table as PgTable).values({ name: sql.placeholder("name") }).prepare("entry");
+  return { ...useDrizzle(await joinTransactions(client, resourceOf(url), orm)), orm, earlierQuery };
 }
 
 async function openPrisma(url: string) {
-  const orm = await joinTransactions(client, resourceOf(url), instrumentPrisma(createPrisma(url, 2)));
+  const orm = await joinTransactions(client, resourceOf(url), createPrisma(url, 2));
   const library: Library = {
     save: (name) => orm.entry.create({ data: { name } }),
-    locally: (work) => orm.$transaction((tx) => work((name) => tx.entry.create({ data: { name } }))),
+    locally: (work, level) => {
+      const isolationLevel = level && (level === "SERIALIZABLE" ? "Serializable" : "ReadUncommitted");
+      return orm.$transaction((tx) => work((name) => tx.entry.create({ data: { name } })), { isolationLevel });
+    },
   };
   return { ...library, orm };
 }
@@ -87,7 +116,7 @@ async function openTypeOrm(url: string) {
   const repository = orm.getRepository(schema);
   const library: Library = {
     save: (name) => repository.save({ name }),
-    locally: (work) => orm.transaction((manager) => work((name) => manager.save(schema, { name }))),
+    locally: (work, level) => orm.transaction(level!, (manager) => work((name) => manager.save(schema, { name }))),
   };
   return { ...library, orm };
 }
@@ -99,7 +128,10 @@ async function openSequelize(url: string, dialect = url === bankUrl ? "postgres"
   const model = orm.define("entry", { name: { type: DataTypes.STRING, primaryKey: true } }, { tableName: "entry", timestamps: false });
   const library: Library = {
     save: (name) => model.findOrCreate({ where: { name } }),
-    locally: (work) => orm.transaction((transaction) => work((name) => model.create({ name }, { transaction }))),
+    locally: (work, level) => {
+      const options = { isolationLevel: level as Transaction.ISOLATION_LEVELS | undefined };
+      return orm.transaction(options, (transaction) => work((name) => model.create({ name }, { transaction })));
+    },
   };
   return { ...library, orm };
 }
@@ -122,16 +154,80 @@ async function checkLibrary(url: string, { save, locally }: Library): Promise<vo
   }
 }
 
+async function checkLevels(url: string, { save, locally }: Library): Promise<void> {
+  const tag = randomUUID();
+  const write = (name: string, level?: Level) => locally(async (inner) => inner(tag + name), level);
+  await client.atomic(async () => {
+    await Promise.all([write("a", "SERIALIZABLE"), write("b", "SERIALIZABLE")]);
+    await write("c", "SERIALIZABLE");
+    await write("d");
+  });
+  const late = (name: string, level: Level) => async () => {
+    await save(tag + name);
+    await write(`${name}2`, level);
+  };
+  const namesRemedy = (error: unknown) => inspect(error, { depth: 5 }).includes("pass isolationLevel to the outermost");
+  await assert.rejects(client.atomic(late("x", "SERIALIZABLE")), namesRemedy);
+  await assert.rejects(client.atomic(late("x", "READ UNCOMMITTED"), { isolationLevel: "SERIALIZABLE" }), namesRemedy);
+  await client.atomic(late("e", "SERIALIZABLE"), { isolationLevel: "SERIALIZABLE" });
+  assert.deepEqual(await saved(url, tag), ["a", "b", "c", "d", "e", "e2"]);
+}
+
+/** Reads in the current transaction. In MariaDB, only SERIALIZABLE makes a plain read lock its row. */
+async function isSerializable(url: string): Promise<boolean> {
+  if (url === bankUrl) return (await bank.pool.query("SHOW transaction_isolation")).rows[0].transaction_isolation === "serializable";
+  const name = randomUUID();
+  await execute(url, insert(name));
+  await shop.pool.query("SELECT * FROM entry WHERE name = ?", [name]);
+  return (await column(url, `SELECT name FROM entry WHERE name = '${name}' FOR UPDATE SKIP LOCKED`)).length === 0;
+}
+
 const refusesHook = (work: () => Promise<unknown>) => assert.rejects(client.atomic(() => work().catch(() => undefined)), /outbox/);
 
 for (const url of [bankUrl, shopUrl]) {
   describe(`joining ${resourceOf(url)}`, LIMIT, () => {
-    const libraries = { driver: openDriver, Knex: openKnex, Drizzle: openDrizzle, Prisma: openPrisma, TypeORM: openTypeOrm };
-    for (const [name, open] of Object.entries({ ...libraries, Sequelize: openSequelize })) {
+    const libraries = {
+      driver: openDriver, "Knex over a pool": openKnexOverPool, "Drizzle over a pool": openDrizzleOverPool, Knex: openKnex,
+      Drizzle: openDrizzle, Prisma: openPrisma, TypeORM: openTypeOrm, Sequelize: openSequelize,
+    };
+    for (const [name, open] of Object.entries(libraries)) {
+      test(`${name} joins with the branch's isolation level, and is refused with another`, async () => checkLevels(url, await open(url)));
       test(`${name} joins a block and a request, and is plain outside`, async () => checkLibrary(url, await open(url)));
     }
     if (url === shopUrl) test("Sequelize joins over mariadb", async () => checkLibrary(url, await openSequelize(url, "mariadb")));
     const { save, locally } = openDriver(url);
+
+    test("what was derived from Knex or Drizzle joins too", async () => {
+      const [knex, { orm, earlierQuery }, tag] = [await openKnex(url), await openDrizzle(url), randomUUID()];
+      const abort = (work: () => PromiseLike<unknown>) => assert.rejects(client.atomic(() => work().then(fail)), /changed/);
+      await abort(() => knex.earlierCopy("entry").insert({ name: `${tag}a` }));
+      await knex.orm.destroy();
+      knex.orm.initialize();
+      await abort(() => knex.save(`${tag}b`));
+      await abort(() => earlierQuery.execute({ name: `${tag}c` }));
+      const pool = orm.$client as { query(sql: string, done: (error: unknown) => void): void };
+      await abort(() => promisify(pool.query.bind(pool))(insert(`${tag}d`)));
+      assert.deepEqual(await saved(url, tag), []);
+    });
+
+    test("Knex frees the connection of a branch that is lost", async () => {
+      const { orm, save: saveWithKnex } = await openKnex(url);
+      const kill = url === bankUrl ? "SELECT pg_terminate_backend(pg_backend_pid())" : "KILL CONNECTION_ID()";
+      await assert.rejects(client.atomic(() => orm.raw(kill)));
+      await client.atomic(() => saveWithKnex(randomUUID()));
+    });
+
+    test("isolationLevel holds for the whole branch, also from within a request", async () => {
+      const options = { isolationLevel: "SERIALIZABLE" } as const;
+      const check = async () => {
+        await assert.rejects(locally(fail), /changed/);
+        assert.equal(await isSerializable(url), true);
+      };
+      await client.atomic(check, options);
+      await client.atomic(() => asService(() => client.atomic(check, options)));
+      assert.equal(await client.atomic(() => isSerializable(url)), false);
+      await assert.rejects(client.atomic(() => isSerializable(url).then(() => client.atomic(check, options))), /another level/);
+    });
 
     test("Prisma does not batch the queries of different transactions", async () => {
       const [{ orm }, tag] = [await openPrisma(url), randomUUID()];
@@ -205,6 +301,18 @@ describe("a transaction within another", LIMIT, () => {
       await fail();
     }), /changed/);
     assert.deepEqual([await saved(bankUrl, tag), await saved(shopUrl, tag)], [[], ["b"]]);
+  });
+
+  test("a library's transaction waits for a slow one, but not for one that waits for it", async () => {
+    const tag = randomUUID();
+    const slowly = async (save: Save) => {
+      for (const name of "abcdefg") await sleep(500).then(() => save(tag + name));
+    };
+    await Promise.all([
+      client.atomic(() => Promise.all([inBank.locally(slowly), inBank.locally(async (save) => save(`${tag}h`))])),
+      assert.rejects(client.atomic(() => inShop.locally(() => inShop.locally(async () => undefined))), /nest it through/),
+    ]);
+    assert.equal((await saved(bankUrl, tag)).join(""), "abcdefgh");
   });
 
   test("what cannot join is refused", async () => {

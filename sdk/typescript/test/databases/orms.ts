@@ -6,10 +6,11 @@ import { randomUUID } from "node:crypto";
 import { createRequire } from "node:module";
 import { before, describe, test } from "node:test";
 import { Sequelize } from "sequelize";
-import type { EntityManager } from "typeorm";
+import { DataSource, type EntityManager } from "typeorm";
 import { Propagation, StorageDriver, addTransactionalDataSource, initializeTransactionalContext, runInTransaction } from "typeorm-transactional";
 import {
   Aborted, type AsyncDatabase, Inbox, Outbox, PrismaResource, SequelizeResource, type Transaction, TypeOrmResource, instrumentPrisma,
+  joinTransactions,
 } from "verdict-client";
 import { eventOf } from "../messages.js";
 import { execute } from "../servers.js";
@@ -345,7 +346,18 @@ describe("ORMs", LIMIT, () => {
     await orm.query("SELECT 1");
   });
 
-  // Comes last, because the package patches TypeORM's classes.
+  test("a joining Sequelize refuses a transaction of its CLS namespace that began outside", async (context) => {
+    const [joining, name] = [await joinTransactions(client, "bank", new Sequelize(bankUrl, { logging: false })), randomUUID()];
+    const { createNamespace, destroyNamespace } = createRequire(import.meta.url)("cls-hooked");
+    Sequelize.useCLS(createNamespace("joining"));
+    context.after(() => [Reflect.deleteProperty(Sequelize, "_cls"), destroyNamespace("joining"), joining.close()]);
+    const write = () => joining.query(`INSERT INTO entry (name) VALUES ('${name}')`);
+    await assert.rejects(joining.transaction(() => client.atomic(write)), /began outside/);
+    await client.atomic(() => joining.transaction(() => client.atomic(write)));
+    assert.deepEqual(await written(bankUrl, name), ["entry"]);
+  });
+
+  // These come last, because the package patches TypeORM's classes.
   test("typeorm-transactional commits nothing beside a branch", async () => {
     initializeTransactionalContext({ storageDriver: StorageDriver.AUTO });
     const [{ orm, resource }, name] = [await openTypeOrm(bankUrl, "typeorm", 2), randomUUID()];
@@ -368,6 +380,17 @@ describe("ORMs", LIMIT, () => {
     assert.equal(await client.atomic(() => injected.countBy({ name })), 0);
     assert.deepEqual(await written(bankUrl, name), []);
     await client.atomic(async (order) => (await resource.enlist(order)).withRepository(injected).insert({ name }));
+    assert.deepEqual(await written(bankUrl, name), ["entry"]);
+  });
+
+  test("a joining TypeORM refuses a transaction of typeorm-transactional that began outside", async (context) => {
+    const [source, name] = [await new DataSource({ type: "postgres", url: bankUrl }).initialize(), randomUUID()];
+    context.after(() => source.destroy());
+    addTransactionalDataSource({ name: "joining", dataSource: await joinTransactions(client, "bank", source) });
+    const locally = (work: () => Promise<unknown>) => runInTransaction(work, { connectionName: "joining" });
+    const write = () => source.manager.query(`INSERT INTO entry (name) VALUES ('${name}')`);
+    await assert.rejects(locally(() => client.atomic(write)), /began outside/);
+    await client.atomic(() => locally(() => client.atomic(write)));
     assert.deepEqual(await written(bankUrl, name), ["entry"]);
   });
 });

@@ -5,6 +5,7 @@ import { EventEmitter } from "node:events";
 import type { Client } from "../../client/client.js";
 import { hasMethod } from "../../core/shapes.js";
 import { type DriverConnection, type Guard, guardOf } from "../../guards/guard.js";
+import type { Dialect } from "../../guards/statements.js";
 import { currentTransaction, outsideTransaction } from "../../services/context.js";
 import { findTransaction } from "../../services/incoming.js";
 import type { LocalBranch, Transaction } from "../../transaction/transaction.js";
@@ -31,9 +32,21 @@ export function borrowing(
   };
 }
 
+/** The pools that `overlay` has made. */
+const overlays = new WeakSet<object>();
+
+/** A method that is `joined` within a transaction, and the pool's own `plain` one elsewhere. */
+function byContext(pool: object, plain: Method, joined: Method): Method {
+  return (...values) => {
+    if (currentTransaction()) return joined(...values);
+    // A pool calls back in the context of the code that has freed the connection, which may be in a transaction.
+    return plain.apply(pool, values.map((value) => (typeof value === "function" ? AsyncResource.bind(value as Method) : value)));
+  };
+}
+
 /** The pool with other methods within a transaction. `members` replace the pool's at all times. */
 function overlay<Pool extends object>(pool: Pool, joined: Record<string, Method>, members: Record<string, () => unknown> = {}): Pool {
-  return new Proxy(pool, {
+  const joining = new Proxy(pool, {
     get(target, name) {
       if (Object.hasOwn(members, name)) return members[name as string]!();
       const member: unknown = Reflect.get(target, name);
@@ -45,13 +58,11 @@ function overlay<Pool extends object>(pool: Pool, joined: Record<string, Method>
           return result === target ? this : result;
         };
       }
-      return (...values: unknown[]) => {
-        if (currentTransaction()) return joined[name as string]!(...values);
-        // A pool calls back in the context of the code that has freed the connection, which may be in a transaction.
-        return member.apply(target, values.map((value) => (typeof value === "function" ? AsyncResource.bind(value as Method) : value)));
-      };
+      return byContext(target, member as Method, joined[name as string]!);
     },
   });
+  overlays.add(joining);
+  return joining;
 }
 
 /** Gives a function with a promise the form with a callback too. `results` are the callback's arguments after the error. */
@@ -74,21 +85,42 @@ function runOnce(borrow: Borrow, method: string): (...values: unknown[]) => Prom
   };
 }
 
-export function joiningPostgresPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
-  return overlay(pool, {
+function postgresMethods(borrow: Borrow): Record<string, Method> {
+  return {
     query: orCallback(runOnce(borrow, "query"), (result) => [result]),
     connect: orCallback(borrow, (connection) => [connection, connection.release]),
-  });
+  };
+}
+
+function mysqlMethods(borrow: Borrow): Record<string, Method> {
+  const senders = ["query", "execute", "batch", "importFile"].map((method): [string, Method] => [method, runOnce(borrow, method)]);
+  const releaseConnection: Method = (connection) => (connection as { release(): void }).release();
+  return { ...Object.fromEntries(senders), getConnection: borrow, releaseConnection };
+}
+
+export function joiningPostgresPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
+  return overlay(pool, postgresMethods(borrow));
+}
+
+/**
+ * Changes a pool of `pg` or `mysql2/promise` itself, for all its users. Never pass a pool of `mysql2` with callbacks: it calls its own
+ * `getConnection` for a waiting caller, in the context of another.
+ */
+export function joinPoolInPlace(pool: object, dialect: Dialect, borrow: Borrow): void {
+  // It joins already, and a change would reach the pool beneath it.
+  if (overlays.has(pool)) return;
+  const methods = pool as Record<string, Method | undefined>;
+  for (const [name, joined] of Object.entries(dialect === "postgres" ? postgresMethods(borrow) : mysqlMethods(borrow))) {
+    const plain = methods[name];
+    if (plain) methods[name] = byContext(pool, plain, joined);
+  }
 }
 
 /** Takes a pool of `mysql2` in either form, or of `mariadb`. */
 export function joiningMysqlPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
   if (hasMethod(pool, "promise")) return joiningCallbackPool(pool, borrow);
   const { pool: core } = pool as { pool?: object };
-  const [query, execute, batch] = ["query", "execute", "batch"].map((method) => runOnce(borrow, method)) as [Method, Method, Method];
-  const releaseConnection: Method = (connection) => (connection as { release(): void }).release();
-  const joined = { query, execute, batch, importFile: runOnce(borrow, "importFile"), getConnection: borrow, releaseConnection };
-  return overlay(pool, joined, { pool: () => core && joiningCallbackPool(core, borrow) });
+  return overlay(pool, mysqlMethods(borrow), { pool: () => core && joiningCallbackPool(core, borrow) });
 }
 
 function joiningCallbackPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
@@ -116,11 +148,11 @@ export function withCallbacks(guard: Guard<object>, guarded: object = guard.conn
     connection[method](...values);
     return new EventEmitter();
   };
-  const { escape, escapeId, format, beginTransaction, commit, rollback, release, destroy } = connection;
+  const { escape, escapeId, format, beginTransaction, commit, rollback, release, destroy, threadId } = connection;
   // The session listens for errors, so this emitter has none.
   return Object.assign(new EventEmitter(), {
     connection, query: send("query"), execute: send("execute"), promise: () => connection,
-    escape, escapeId, format, beginTransaction, commit, rollback, release, destroy,
+    escape, escapeId, format, beginTransaction, commit, rollback, release, destroy, threadId,
   });
 }
 

@@ -1,47 +1,83 @@
-/** Makes an ORM take its connections from the current transaction. */
+/** Makes a library take its connections from the current transaction. Each lends the connection of one branch, from `borrowing`. */
 
-import type { Lend } from "../../adapters/orm.js";
-import { joinPrisma } from "../../adapters/prisma.js";
+import { drizzleSource, isDrizzle } from "../../adapters/drizzle.js";
+import { isKnex, joinKnex, knexSource } from "../../adapters/knex.js";
+import type { ConnectionSource, Lend } from "../../adapters/orm.js";
+import { instrumentPrisma, joinPrisma } from "../../adapters/prisma.js";
 import { joinSequelize, probeSequelize } from "../../adapters/sequelize.js";
 import { joinTypeOrm } from "../../adapters/typeorm.js";
 import type { Client } from "../../client/client.js";
 import { hasMethod } from "../../core/shapes.js";
 import { guardOf } from "../../guards/guard.js";
 import { currentTransaction } from "../../services/context.js";
+import { requestOf } from "../../services/incoming.js";
+import { Transaction } from "../../transaction/transaction.js";
 import { isMariadbConnector } from "../driver.js";
 import type { Connect, MysqlPoolConnection } from "../lease.js";
 import type { PoolConnection } from "../postgres-types.js";
-import { type Borrow, borrowing, joiningMysqlPool, joiningPostgresPool, plainly, withCallbacks } from "./joining.js";
+import { type Borrow, borrowing, joinPoolInPlace, joiningMysqlPool, joiningPostgresPool, plainly, withCallbacks } from "./joining.js";
 import { MysqlResource } from "./mysql.js";
 import { requireOrm } from "./orm-branches.js";
 import { beginPostgres } from "./postgres.js";
 
-const EXPECTED = "a PrismaClient, a DataSource of TypeORM or an instance of Sequelize";
+const EXPECTED = "a PrismaClient, a DataSource of TypeORM, or an instance of Sequelize, Knex or Drizzle";
+
+interface Joinable extends ConnectionSource {
+  /** Gets the branch's connection in both forms: as a pool hands it out, and as an ORM keeps it. */
+  join(borrow: Borrow, lend: Lend): void;
+}
 
 /**
- * From now on, the queries and transactions of this ORM join the current transaction, as a branch in `resource`. Outside of a
- * transaction they run as before. Takes a client from `instrumentPrisma`, an initialized `DataSource` of TypeORM, or an instance
- * of Sequelize, and returns the same object.
+ * From now on, the queries and transactions of this library join the current transaction, as a branch in `resource`. Outside of a
+ * transaction they run as before. Takes an unused `PrismaClient` or one from `instrumentPrisma`, an initialized `DataSource` of
+ * TypeORM, or an instance of Sequelize, Knex or Drizzle. Returns the same object.
  */
 export async function joinTransactions<Orm extends object>(client: Client, resource: string, orm: Orm): Promise<Orm> {
-  const method = ["$connect", "createQueryRunner"].find((name) => hasMethod(orm, name)) ?? "getDialect";
-  const { name, dialect, connect: take } = requireOrm(orm, method, EXPECTED);
+  const { dialect, connect: take, join } = findJoinable(orm);
   const connect = plainly(take);
-  // Fails if the ORM is not ready. Its queries would commit by themselves.
+  // Fails if the library is not ready. Its queries would commit by themselves.
   (await connect()).end(true);
   const borrow: Borrow = dialect === "mysql"
     ? (await MysqlResource.openWith(client, resource, connect as Connect<MysqlPoolConnection>)).borrowing()
     : borrowing(client, resource, connect, (transaction, number) => {
       return beginPostgres(client, resource, connect as Connect<PoolConnection>, transaction, number);
     });
-  const lend: Lend = () => currentTransaction() && borrow().then((lent) => {
-    const guard = guardOf(lent)!;
-    const isMysql2 = dialect === "mysql" && !isMariadbConnector(lent);
-    return { guard, connection: isMysql2 ? withCallbacks(guard, lent) : lent, release: lent.release };
+  join(borrow, () => {
+    const owner = currentOwner();
+    return owner && borrow().then((lent) => {
+      const guard = guardOf(lent)!;
+      const isMysql2 = dialect === "mysql" && !isMariadbConnector(lent);
+      return { guard, owner, connection: isMysql2 ? withCallbacks(guard, lent) : lent, release: lent.release };
+    });
   });
-  const joinPool = dialect === "mysql" ? joiningMysqlPool : joiningPostgresPool;
-  if (name === "Prisma") joinPrisma(orm, (pool) => joinPool(pool, borrow), currentTransaction);
-  else if (name === "TypeORM") joinTypeOrm(orm, dialect, lend);
-  else joinSequelize(probeSequelize(orm), lend);
   return orm;
+}
+
+/** A request and an `atomic` within it have different scopes, but the same branches. */
+function currentOwner(): object | undefined {
+  const scope = currentTransaction();
+  return scope instanceof Transaction ? scope.callOrigin : scope && (requestOf(scope) ?? scope);
+}
+
+function findJoinable(orm: object): Joinable {
+  if (hasMethod(orm, "$connect")) {
+    const source = requireOrm(instrumentPrisma(orm as { $connect(): unknown }), "$connect", EXPECTED);
+    const joinPool = source.dialect === "mysql" ? joiningMysqlPool : joiningPostgresPool;
+    return { ...source, join: (borrow) => joinPrisma(orm, (pool) => joinPool(pool, borrow), currentTransaction) };
+  }
+  if (isKnex(orm)) return { ...knexSource(orm), join: (_borrow, lend) => joinKnex(orm, lend) };
+  if (isDrizzle(orm)) {
+    const source = drizzleSource(orm);
+    const join = (borrow: Borrow) => {
+      // Its prepared queries keep the pool, and would not see a replacement.
+      joinPoolInPlace(source.pool, source.dialect, borrow);
+      if (hasMethod(orm.$client, "promise")) orm.$client = joiningMysqlPool(orm.$client!, borrow);
+    };
+    return { ...source, join };
+  }
+  if (hasMethod(orm, "createQueryRunner")) {
+    const source = requireOrm(orm, "createQueryRunner", EXPECTED);
+    return { ...source, join: (_borrow, lend) => joinTypeOrm(orm, source.dialect, lend, currentOwner) };
+  }
+  return { ...requireOrm(orm, "getDialect", EXPECTED), join: (_borrow, lend) => joinSequelize(probeSequelize(orm), lend, currentOwner) };
 }
