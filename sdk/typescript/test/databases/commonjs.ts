@@ -33,7 +33,7 @@ describe("CommonJS", LIMIT, () => {
     const [ts, folder] = [require("typescript") as typeof TypeScript, join(servers.folder, "commonjs")];
     mkdirSync(join(folder, "node_modules"), { recursive: true });
     symlinkSync(resolve("."), join(folder, "node_modules/verdict-client"));
-    for (const name of ["verdict-client", "verdict-client/testing", "verdict-client/migrations"]) {
+    for (const name of ["verdict-client", "verdict-client/testing", "verdict-client/migrations", "verdict-client/nestjs"]) {
       const { resolvedModule } = ts.resolveModuleName(name, join(folder, "main.ts"), { module: ts.ModuleKind.CommonJS }, ts.sys);
       assert.equal(resolvedModule?.extension, ".d.ts", name);
     }

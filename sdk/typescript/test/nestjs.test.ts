@@ -1,0 +1,3 @@
+/** Apart from the other files, because `@Transactional()` has one client for the whole process. */
+
+import "./databases/nest.js";
