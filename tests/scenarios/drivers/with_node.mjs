@@ -1,14 +1,12 @@
 /** The driver for the TypeScript package, with pg and mysql2. ../README.md describes the protocol. */
 
-import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as verdict from "../../../sdk/typescript/dist/index.js";
 // Requests and replies have integers that JSON.parse would round.
 import { parseJson, writeJson } from "../../../sdk/typescript/dist/core/json.js";
+import { WAYS, openPool, openResource } from "./node_joining.mjs";
 
-const require = createRequire(new URL("../../../sdk/typescript/package.json", import.meta.url));
-const postgresPool = (connectionString) => new (require("pg").Pool)({ connectionString }).on("error", console.error);
 const client = new verdict.Client({ nodes: JSON.parse(process.argv[2]).nodes });
 const send = (message) => console.log(writeJson(message));
 const failed = new Set();
@@ -47,17 +45,12 @@ function describeError(error) {
   throw error;
 }
 
-async function openDatabase(resource, url) {
-  return url.startsWith("postgres")
-    ? new verdict.PostgresResource(client, resource, postgresPool(url))
-    : verdict.MysqlResource.open(client, resource, require("mysql2/promise").createPool(url));
-}
-
+const openDatabase = (resource, url) => openResource(client, resource, url);
 const keptDatabases = new Map();
 
 const application = {
   async serve({ database, json, bytes }) {
-    const table = await verdict.BranchTable.open(postgresPool(database), steps);
+    const table = await verdict.BranchTable.open(openPool(database), steps);
     await new verdict.Participants(client, { [json]: table, [bytes]: table }).attach();
     return {};
   },
@@ -126,6 +119,28 @@ const application = {
     }
   },
 };
+
+/** The transfer of a way that joins. Its `atomic` stays open from one request to the next. */
+const joiningTransfer = {
+  async transfer({ work }) {
+    const { atomic, writers } = await WAYS[process.env.VERDICT_WAY](client, work);
+    const [written, requested] = [Promise.withResolvers(), Promise.withResolvers()];
+    const ended = atomic(async (transaction) => {
+      for (const [index, { sql }] of work.entries()) await writers[index](sql);
+      written.resolve(transaction);
+      await requested.promise;
+    });
+    const transaction = await Promise.race([written.promise, ended]);
+    this.commit = async () => {
+      this.commit = async () => describeDecision(await transaction.commit());
+      requested.resolve();
+      await ended;
+      return describeDecision(transaction.decision);
+    };
+    return { xid: transaction.xid };
+  },
+};
+if (process.env.VERDICT_WAY) Object.assign(application, joiningTransfer);
 
 for await (const line of createInterface({ input: process.stdin })) {
   const request = parseJson(line);

@@ -12,7 +12,7 @@ const levelOf = ({ isolation }, way) => (isolation?.way === way ? isolation.leve
 function ormStack({ abilities, Resource, create, transact, workOn, query, spell = (level) => level }) {
   function ormFor({ database, setup }) {
     const [isolationLevel, onConnect] = [spell(levelOf(setup, "default")), statementOnConnect(database, setup)];
-    const settings = [poolSizeOf(setup), isolationLevel, onConnect];
+    const settings = [poolSizeOf(setup), isolationLevel, onConnect, setup.joins];
     return cached(create, [database.url, ...settings].join(), () => create(database, ...settings));
   }
   function optionsOf({ setup }) {
@@ -25,6 +25,7 @@ function ormStack({ abilities, Resource, create, transact, workOn, query, spell 
   }
   return {
     abilities,
+    libraryFor: ormFor,
     async borrow(run) {
       const { connection, end } = await ormHandleOf(await ormFor(run)).connect();
       const likeMysql2 = { query: async (text) => [await connection.query(text)] };
@@ -74,11 +75,13 @@ const typeOrm = (name, isolation) => ormStack({
     isolation,
   },
   Resource: verdict.TypeOrmResource,
-  async create({ kind, url }, max, isolationLevel) {
+  async create({ kind, url }, max, isolationLevel, _onConnect, joins) {
     const { DataSource, EntitySchema } = require(name);
     const key = { type: "int", primary: true };
     const entities = [new EntitySchema({ name: "item", columns: { run: key, n: key } })];
     const source = await new DataSource({ type: kind, url, entities, isolationLevel, poolSize: max }).initialize();
+    // A data source that joins refuses a subscriber for commits.
+    if (joins) return source;
     source.subscribers.push({
       beforeTransactionCommit: subscribe("before_commit", 1),
       afterTransactionCommit: subscribe("after_commit", 0),

@@ -2,6 +2,7 @@
 
 import { createRequire } from "node:module";
 import { setTimeout as sleep } from "node:timers/promises";
+import { MysqlResource, PostgresResource } from "../../../../sdk/typescript/dist/index.js";
 
 export const require = createRequire(new URL("../../../../sdk/typescript/package.json", import.meta.url));
 export const GIVE_UP_MS = 20;
@@ -38,13 +39,21 @@ function startupOptions({ isolation, read_only: readOnly }) {
 /** A pool of pg or mysql2. */
 export function poolFor(database, setup, purpose = "work") {
   const [statement, options] = [statementOnConnect(database, setup), startupOptions(setup)];
-  return cached(purpose, [database.url, statement, options, poolSizeOf(setup)].join(), () => {
+  return cached(purpose, [database.url, statement, options, poolSizeOf(setup), setup.joins].join(), () => {
     if (database.kind !== "postgres") {
       const pool = require("mysql2/promise").createPool({ uri: database.url, connectionLimit: poolSizeOf(setup) });
       return pool.on("connection", (connection) => statement && connection.query(statement));
     }
     const pool = new (require("pg").Pool)({ connectionString: database.url, options, max: poolSizeOf(setup) });
     return pool.on("error", ignore).on("connect", (connection) => statement && connection.query(statement));
+  });
+}
+
+export function resourceFor(client, database, setup) {
+  const pool = poolFor(database, setup);
+  return cached(pool, database.resource, () => {
+    if (database.kind === "postgres") return new PostgresResource(client, database.resource, pool);
+    return MysqlResource.open(client, database.resource, pool);
   });
 }
 
@@ -59,8 +68,7 @@ async function* readCursor(connection, text) {
   }
 }
 
-async function borrow({ database, setup }) {
-  const pool = poolFor(database, setup);
+async function borrow({ database, setup, pool = poolFor(database, setup) }) {
   const connection = await (database.kind === "postgres" ? pool.connect() : pool.getConnection());
   return { connection, release: () => connection.release() };
 }
@@ -154,7 +162,7 @@ const levelOf = ({ isolation }) => (isolation?.way === "config" ? isolation.leve
 
 function knexFor({ database, setup }) {
   const statement = statementOnConnect(database, setup);
-  return cached("knex", [database.url, statement, poolSizeOf(setup)].join(), () => {
+  return cached("knex", [database.url, statement, poolSizeOf(setup), setup.joins].join(), () => {
     const afterCreate = (connection, done) => (statement ? connection.query(statement, (error) => done(error)) : done());
     const client = database.kind === "postgres" ? "pg" : "mysql2";
     // Knex logs to standard output, which has the replies.
@@ -197,7 +205,7 @@ const knex = {
     flags: ["unawaited_enlist"],
   },
   async borrow(run) {
-    if (run.second) return borrow(run);
+    if (run.second && !run.setup.joins) return borrow(run);
     const { client } = knexFor(run);
     const taken = await client.acquireConnection();
     return { connection: taken.promise?.() ?? taken, release: () => client.releaseConnection(taken) };
@@ -205,6 +213,7 @@ const knex = {
   natively: (run, body) => inKnex(run, undefined, body),
   queryPool: async (run, text) => rowsOf(await knexFor(run).raw(text)),
   inBranch: inKnex,
+  libraryFor: knexFor,
 };
 
 function drizzleFor(isPostgres) {
@@ -240,6 +249,10 @@ const drizzle = {
   queryPool,
   natively: (run, body) => inDrizzle(run, poolFor(run.database, run.setup), body),
   inBranch: inDrizzle,
+  libraryFor({ database, setup }) {
+    const pool = poolFor(database, setup);
+    return cached(pool, "drizzle", () => drizzleFor(database.kind === "postgres").drizzle(pool));
+  },
 };
 
 export const STACKS = { pg, mysql2, knex, drizzle };

@@ -2,11 +2,12 @@
 
 import { createInterface } from "node:readline";
 import * as verdict from "../../../../sdk/typescript/dist/index.js";
+import { JOINING } from "./node_joining.mjs";
 import { ORMS } from "./node_orms.mjs";
-import { STACKS, cached, poolFor, rowsOf } from "./node_stacks.mjs";
+import { STACKS, poolFor, resourceFor, rowsOf } from "./node_stacks.mjs";
 
 const client = new verdict.Client({ nodes: JSON.parse(process.argv[2]).nodes });
-const stacks = { ...STACKS, ...ORMS };
+const stacks = { ...STACKS, ...ORMS, ...JOINING };
 const ignore = () => undefined;
 
 class ApplicationError extends Error {}
@@ -79,18 +80,10 @@ async function runSteps(run, work, steps, seen) {
   }
 }
 
-function resourceFor(database, setup) {
-  const pool = poolFor(database, setup);
-  return cached(pool, database.resource, () => {
-    if (database.kind === "postgres") return new verdict.PostgresResource(client, database.resource, pool);
-    return verdict.MysqlResource.open(client, database.resource, pool);
-  });
-}
-
 /** Returns a function that enlists the program's database, and runs its steps there. */
 async function open(run, stack) {
   if (stack.open) return stack.open(client, run);
-  const own = await resourceFor(run.database, run.setup);
+  const own = await resourceFor(client, run.database, run.setup);
   return async (transaction, body) => {
     const session = run.setup.unawaited_enlist ? own.enlist(transaction) : await own.enlist(transaction);
     await stack.inBranch(run, session.connection, body);
@@ -99,8 +92,9 @@ async function open(run, stack) {
 
 async function runAsBranch(run, stack, body) {
   const { second } = run;
-  const [useOwn, other] = [await open(run, stack), await resourceFor({ ...second, kind: "postgres" }, {})];
-  await client.atomic(async (transaction) => {
+  const [useOwn, other] = [await open(run, stack), await resourceFor(client, { ...second, kind: "postgres" }, {})];
+  const atomic = run.atomic ?? ((work) => client.atomic(work));
+  await atomic(async (transaction) => {
     const useSecond = async () => (await other.enlist(transaction)).query(second.sql);
     if (second.is_first) await useSecond();
     await useOwn(transaction, body);
@@ -129,6 +123,8 @@ async function useAfterwards(run, stack) {
 async function runProgram(request) {
   const reply = { outcome: "committed", saw: [], before_commit: [], after_commit: [], after_rollback: [], afterwards: [] };
   const [run, stack] = [{ ...request, reply, hooks: [] }, stacks[request.stack]];
+  // A client joins under one name and for good, so each name needs its own. The native run gets one that never joins.
+  if (stack.isJoining) run.setup = { ...run.setup, joins: run.second ? run.database.resource : "nothing" };
   const body = async (work) => {
     await runSteps(run, work, run.steps, reply.saw);
     if (run.end === "rollback") throw new ApplicationError("the application fails");
