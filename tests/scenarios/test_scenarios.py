@@ -6,6 +6,7 @@ Usage: python test_scenarios.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
 import contextlib
 import itertools
 import json
+import os
 import re
 import signal
 import sys
@@ -31,6 +32,11 @@ DRIVERS = {
     "rust": [BINARY.parent / "examples/scenario_driver"],
     "java": ["java", *SMALL_JVM, "-jar", HERE.parents[1] / "sdk/java/tests/scenario-driver/target/scenario-driver.jar"],
     "go": [HERE.parents[1] / "target/go/scenario"],
+}
+# The ways of Node to join without `enlist`. Only this file runs them, and all but the first only in a full run.
+NODE_WAYS = {
+    f"node_{way}": ["env", f"VERDICT_WAY={way}", *DRIVERS["typescript"]]
+    for way in ("nestjs", "pool", "knex", "drizzle", "typeorm", "sequelize", "prisma")
 }
 # These SDKs may prepare nothing after a first branch has refused.
 CHECKS_FIRST = {"python", "asyncio", "java"}
@@ -188,5 +194,7 @@ def main(names):
 
 
 if __name__ == "__main__":
+    usual = [*DRIVERS, *(NODE_WAYS if os.environ.get("VERDICT_TEST_FULL") == "1" else ["node_nestjs"])]
+    DRIVERS |= NODE_WAYS
     # The module `servers` has taken the path of the binary.
-    sys.exit(main(sys.argv[1:] or list(DRIVERS)))
+    sys.exit(main(sys.argv[1:] or usual))
