@@ -58,7 +58,7 @@ def build_typescript(out: Path) -> None:
     folder = ROOT / "sdk/typescript"
     # The README's links lead into the repository, and links to sources would depend on the checkout's remote.
     options = ["--readme", "none", "--disableSources", "--excludeInternal", "--excludeExternals"]
-    modules = [f"src/{name}.ts" for name in ("index", "migrations", "testing")]
+    modules = [f"src/{name}.ts" for name in ("index", "migrations", "nestjs", "testing")]
     run(folder / "node_modules/.bin/typedoc", *options, "--out", out, *modules, folder=folder)
 
 

@@ -7,6 +7,13 @@ function extract(page, program, before, after = "") {
   writeFileSync(`test/${program}.generated.ts`, [before, ...blocks, after, "process.exit();\n"].join("\n"));
 }
 
+const ACCOUNT = `import { Column, Entity, PrimaryColumn } from "typeorm";
+@Entity("account")
+class Account {
+  @PrimaryColumn("int") id!: number;
+  @Column("int") balance!: number;
+}`;
+
 extract("README.md", "readme", `import assert from "node:assert/strict";
 import { once } from "node:events";
 import { messageOf } from "./messages.js";
@@ -16,20 +23,11 @@ const checkoutPort = (till.address() as { port: number }).port;
 const pay = async (id: number) => (await fetch(\`http://127.0.0.1:\${checkoutPort}/payments/\${id}\`, { method: "POST" })).status;
 assert.deepEqual([await Promise.all([1, 2, 3].map(pay)), await pay(1)], [[201, 201, 201], 200]);`);
 
-extract("orms.md", "orms", `import { Inject, Injectable, Module } from "@nestjs/common";
-import { NestFactory } from "@nestjs/core";
-import { InjectRepository, TypeOrmModule } from "@nestjs/typeorm";
-import { Column, Entity, type EntityManager, PrimaryColumn, type Repository } from "typeorm";
-import { Client, Outbox } from "verdict-client";
+extract("orms.md", "orms", `import { Client, Outbox } from "verdict-client";
 import { eventOf } from "./messages.js";
 import { PrismaClient } from "./prisma/generated/postgresql/client.js";
-const [client, outbox, event] = [new Client(), new Outbox(), eventOf("1")];
-@Entity("account")
-class Account {
-  @PrimaryColumn("int") id!: number;
-  @Column("int") balance!: number;
-}`, `@Module({ imports: [TypeOrmModule.forRoot({ type: "postgres", url: process.env.BANK_URL, entities: [Account] }), AccountsModule] })
-class Application {}
-const application = await NestFactory.createApplicationContext(Application, { logger: ["error"] });
-await application.get(Accounts).open(12);
-await application.close();`);
+${ACCOUNT}
+const [client, outbox, event] = [new Client(), new Outbox(), eventOf("1")];`);
+
+extract("nestjs.md", "nestjs", ACCOUNT, `await app.get(Accounts).open(12);
+await app.close();`);

@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { VERDICT, execute, freePort } from "../servers.js";
 import { LIMIT, bankUrl, column, createDatabase, servers, shopUrl } from "./shared.js";
 
-test("the code of README.md and orms.md runs, and prints what its comments show", LIMIT, async () => {
+test("the code of README.md, orms.md and nestjs.md runs, and prints what its comments show", LIMIT, async () => {
   const page = readFileSync("README.md", "utf8");
   const [bank, shop] = [await createDatabase(bankUrl, "readme"), await createDatabase(shopUrl, "readme")];
   for (const url of [bank, shop]) {
@@ -29,7 +29,7 @@ test("the code of README.md and orms.md runs, and prints what its comments show"
   assert.deepEqual(await column(bank, "SELECT room FROM rooms WHERE held_by IS NOT NULL"), ["101"]);
 
   await inBoth("DELETE FROM account; DELETE FROM verdict_outbox; SELECT 1");
-  execFileSync(process.execPath, [resolve("build/test/orms.generated.js")], { cwd, env, ...LIMIT });
-  assert.deepEqual(await inBoth("SELECT id FROM account ORDER BY id"), [["11", "12", "14"], ["13"]]);
+  for (const name of ["orms", "nestjs"]) execFileSync(process.execPath, [resolve(`build/test/${name}.generated.js`)], { cwd, env, ...LIMIT });
+  assert.deepEqual(await inBoth("SELECT id FROM account ORDER BY id"), [["9", "10", "11", "12", "14"], ["12", "13"]]);
   assert.deepEqual(await inBoth("SELECT topic FROM verdict_outbox ORDER BY seq"), [["opened", "opened", "audited"], ["opened"]]);
 });
