@@ -2,7 +2,7 @@
 
 import type { CallHandler, ExecutionContext, NestInterceptor } from "@nestjs/common";
 import { type Observable, defer, lastValueFrom, mergeAll, toArray } from "rxjs";
-import type { Client } from "../client/client.js";
+import type { Client } from "../../client/client.js";
 import { HAS_PROPAGATION, metadata } from "./transactional.js";
 
 /** NestJS names each parameter of a route by its kind and its position. These kinds are `@Res()` and `@Next()`. */

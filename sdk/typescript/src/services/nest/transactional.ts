@@ -5,10 +5,10 @@
  * a caller's transaction, and it calls no adapter to leave a transaction or to report the failure of an inner method.
  */
 
-import type { Client, RetryOptions } from "../client/client.js";
-import { checkOptions } from "../core/options.js";
-import { checkIsolationLevel } from "../guards/modes.js";
-import { currentTransaction, outsideTransaction } from "../services/context.js";
+import type { Client, RetryOptions } from "../../client/client.js";
+import { checkOptions } from "../../core/options.js";
+import { checkIsolationLevel } from "../../guards/modes.js";
+import { currentTransaction, outsideTransaction } from "../context.js";
 
 /** How a method relates to the transaction of its caller. */
 export type Propagation = "REQUIRED" | "REQUIRES_NEW" | "MANDATORY" | "SUPPORTS" | "NOT_SUPPORTED" | "NEVER";

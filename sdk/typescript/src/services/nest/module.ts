@@ -1,9 +1,9 @@
 /** The module that gives `@Transactional()` its client, and makes the application's database clients join. */
 
 import type { DynamicModule, FactoryProvider, InjectionToken, ModuleMetadata } from "@nestjs/common";
-import { Client } from "../client/client.js";
-import { checkOptions } from "../core/options.js";
-import { joinTransactions } from "../db/resources/orm-joining.js";
+import { Client } from "../../client/client.js";
+import { checkOptions } from "../../core/options.js";
+import { joinTransactions } from "../../db/resources/orm-joining.js";
 import { provideClient } from "./transactional.js";
 
 export interface VerdictModuleOptions {
