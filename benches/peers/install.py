@@ -71,7 +71,8 @@ def install_node_drivers() -> None:
             (folder / "verdict-client").symlink_to(os.path.relpath(SDK, folder))
     if not (SDK / "node_modules").exists():
         npm(SDK, "ci", *NPM_OPTIONS)
-    npm(SDK, "run", "--silent", "build")
+    # This also generates the clients of Prisma.
+    npm(SDK, "run", "--silent", "build:test")
 
 
 def install_python_drivers() -> None:

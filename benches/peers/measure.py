@@ -22,6 +22,8 @@ SERVICE_PORT = 7500
 SPARE_SECONDS = 90
 UNCHECKED = "Verdict, unchecked"
 UNNAMED = "Verdict without names"
+NODE_ENLISTING = "Verdict with enlist"
+NODE_LIBRARIES = ("pool", "knex", "drizzle", "typeorm", "sequelize", "prisma", "nestjs")
 EARLIER = "Verdict, earlier"
 SAGA_SERVICES = ("first", "second", "third")
 
@@ -143,6 +145,9 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
             if load.has_service:
                 return start_service(processes, load, [*command, "--nodes", nodes], accounts)
             return [*command, *options]
+        case "node" if (library := load.work.rpartition("-")[2]) in NODE_LIBRARIES:
+            enlist = ["--enlist"] if load.system == NODE_ENLISTING else []
+            return ["node", install.DRIVERS / "joining.ts", *options, "--library", library, *enlist]
         case "node":
             return ["node", install.DRIVERS / "transfers.ts", *options]
         case "go":

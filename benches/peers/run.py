@@ -9,7 +9,7 @@ from pathlib import Path
 import install
 import seata
 from arguments import executable, output_file, positive
-from measure import EARLIER, UNCHECKED, UNNAMED, Load, Sample, measure
+from measure import EARLIER, NODE_ENLISTING, NODE_LIBRARIES, UNCHECKED, UNNAMED, Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
 from report import Comparison, Series, draw_plot, format_table
 
@@ -37,6 +37,7 @@ TITLES = {
     "transfers-unchecked": "transfers without the rollback check, Rust, 64 clients",
     "transfers-go": "transfers, Go, 64 clients",
     "transfers-node": "transfers, Node, 16 clients",
+    **{f"transfers-node-{name}": f"transfers that join, Node, {name}, 16 clients" for name in NODE_LIBRARIES},
     "transfers-python": "transfers, Python, 8 threads",
     "transfers-python-1": "transfers, Python, one thread",
     "transfers-names": "transfers with named branches, Rust, 64 clients",
@@ -73,6 +74,7 @@ PAIRS = [
     Pair("transfers-unchecked", Load(UNCHECKED, "transfers"), Load("drivers alone", "transfers"), 0.6),
     beside("transfers-go", "drivers alone", 64, 0.6),
     beside("transfers-node", "drivers alone", 16, 0.6),
+    *(beside(f"transfers-node-{name}", NODE_ENLISTING, 16, 0.9) for name in NODE_LIBRARIES),
     beside("transfers-python", "drivers alone", 8, 0.45),
     beside("transfers-python-1", "drivers alone", 1, 0.5),
     beside("transfers-names", UNNAMED, 64, 0.95),
