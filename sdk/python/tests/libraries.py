@@ -2,6 +2,7 @@
 
 from urllib.parse import urlsplit
 
+import asyncmy
 import asyncpg
 import django.db
 import psycopg
@@ -44,8 +45,16 @@ class Library:
         return result
 
 
+class Asyncmy(Library):
+    def __init__(self, server, name="asyncmy", **options):
+        super().__init__(name, server, lambda: asyncmy.connect(**server.login | options), is_async=True)
+
+    def close(self):
+        yield self.db.ensure_closed()
+
+
 def engine_for(server, driver):
-    url = f"{'mysql' if driver == 'pymysql' else 'postgresql'}+{driver}:{server.url.partition(':')[2]}"
+    url = f"{'mysql' if server.kind == 'mariadb' else 'postgresql'}+{driver}:{server.url.partition(':')[2]}"
     options = {"ssl_disabled": True} if driver == "pymysql" else {}
     return create_async_engine(url) if "async" in driver else sqlalchemy.create_engine(url, connect_args=options)
 
@@ -92,6 +101,7 @@ def all_libraries(postgres, mariadb):
     django.setup()
     url, login = postgres.url, mariadb.login | {"ssl_disabled": True}
     drivers = [(postgres, name) for name in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
+    drivers += [(mariadb, name) for name in ("pymysql", "asyncmy")]
     return [
         Library("psycopg", postgres, lambda: psycopg.connect(url)),
         Library("psycopg, dicts", postgres, lambda: psycopg.connect(url, row_factory=psycopg.rows.dict_row)),
@@ -101,7 +111,8 @@ def all_libraries(postgres, mariadb):
         Library("asyncpg", postgres, lambda: asyncpg.connect(url), True),
         Library("PyMySQL", mariadb, lambda: pymysql.connect(**login)),
         Library("PyMySQL, dicts", mariadb, lambda: pymysql.connect(**login, cursorclass=pymysql.cursors.DictCursor)),
-        *[SqlAlchemy(kind, *driver) for kind in ("Core", "ORM") for driver in [*drivers, (mariadb, "pymysql")]],
+        Asyncmy(mariadb),
+        *[SqlAlchemy(kind, *driver) for kind in ("Core", "ORM") for driver in drivers],
         SqlAlchemy("scoped", postgres, "psycopg"),
         Django(postgres, "default"),
         Django(mariadb, "shop"),

@@ -79,12 +79,12 @@ class Stacks(BranchTest):
         cls.libraries = all_libraries(cls.postgres, cls.mariadb)
         stack.callback(connections.close_all)
 
-    def for_each(self, scenario):
+    def for_each(self, scenario, libraries=None):
         def with_client(library):
             client = self.node.async_client() if library.is_async else self.node.client()
             return with_block(client, lambda _: scenario(library, client))
 
-        for_each(self, self.libraries, with_client)
+        for_each(self, libraries or self.libraries, with_client)
 
     def wait_until_ended(self, order):
         wait_for("the transaction has ended", lambda: self.client.get(order.xid).state == "ENDED")
@@ -133,7 +133,7 @@ class Stacks(BranchTest):
             yield library.execute(f"INSERT INTO sale VALUES ('{order.xid}')")
             with lose_reply_to_commit(client), self.assertRaises(verdict.Unknown):
                 yield order.commit()
-            if not library.name.startswith("PyMySQL"):
+            if not library.name.startswith(("PyMySQL", "asyncmy")):
                 yield library.execute("SELECT * FROM account")
             self.assertTrue((yield order.commit()))
 
@@ -212,13 +212,19 @@ class Stacks(BranchTest):
         def assert_refused(*arguments):
             self.assertRaisesRegex(verdict.Aborted, "a procedure has run ROLLBACK", in_branch, *arguments)
 
-        def scenario(library):
-            assert_refused(library.db, library.execute, "/* a */ call`pay`(1)", "CALL pay(0)")
-            assert_refused(library.db, library.execute, "PREPARE s FROM 'CALL pay(1)'", "EXECUTE s")
-            yield in_branch(library.db, library.execute, "CALL pay(0)")
+        def scenario(library, client):
+            def send_all(order, *statements):
+                yield order.enlist_database("shop", library.db)
+                for sql in statements:
+                    yield library.execute(sql)
+
+            for both in [("/* a */ call`pay`(1)", "CALL pay(0)"), ("PREPARE s FROM 'CALL pay(1)'", "EXECUTE s")]:
+                with self.assert_aborted("a procedure has run ROLLBACK"):
+                    yield from with_block(client.atomic(), lambda order, both=both: send_all(order, *both))
+            yield from with_block(client.atomic(), lambda order: send_all(order, "CALL pay(0)"))
             self.assertEqual(self.mariadb.state()[0], 99)
 
-        for_each(self, [each for each in self.libraries if each.server is self.mariadb], scenario)
+        self.for_each(scenario, [each for each in self.libraries if each.server is self.mariadb])
         with self.mariadb.connect() as db, db.cursor() as cursor:
             in_branch(db, cursor.execute, "DELETE FROM account WHERE id = 0", "CALL pay(ROW_COUNT())")
             assert_refused(db, cursor.execute, PAY, "CALL pay(ROW_COUNT())", "CALL pay(0)")

@@ -1,4 +1,4 @@
-"""Outbox and inbox, in the transactions of psycopg, asyncpg, PyMySQL, sqlite3, SQLAlchemy and Django.
+"""Outbox and inbox, in the transactions of psycopg, asyncpg, PyMySQL, asyncmy, sqlite3, SQLAlchemy and Django.
 
 `verdict outbox init` creates the tables, and `verdict relay` publishes the events.
 """

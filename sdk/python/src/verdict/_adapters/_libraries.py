@@ -12,6 +12,7 @@ from .._db._drivers import (
     libraries,
     type_name,
 )
+from ._asyncmy import Asyncmy
 from ._asyncpg import Asyncpg
 from ._mysql_drivers import Mysql, Pymysql
 from ._psycopg import Psycopg
@@ -24,6 +25,7 @@ _BLOCKING: dict[str, type[Driver]] = {
     "mysql": Mysql,
     "sqlite3": Sqlite,
 }
+USE_ASYNCMY = "For MariaDB and MySQL with asyncio, use asyncmy, whose URLs in SQLAlchemy begin with mysql+asyncmy://"
 
 
 def driver_for(raw: Any) -> Driver:
@@ -34,12 +36,14 @@ def driver_for(raw: Any) -> Driver:
             return Psycopg(raw)
         if "asyncpg" in found:
             return Asyncpg(raw)
+        if "asyncmy" in found:
+            return Asyncmy(raw)
         is_async = is_for_asyncio(raw) or inspect.iscoroutinefunction(getattr(raw, "commit", None))
         if not is_async and not getattr(raw, "async_", False):
             return next((kind for name, kind in _BLOCKING.items() if name in found), Driver)(raw)
-    is_async_mysql = libraries(raw) & {"aiomysql", "asyncmy"}
-    hint = ". With asyncio, use PyMySQL and the blocking classes in a thread" if is_async_mysql else ""
+    is_other_async_mysql = "aiomysql" in libraries(raw) or (is_for_asyncio(raw) and libraries(raw) & {"mysql", "mariadb"})
+    hint = f". {USE_ASYNCMY}" if is_other_async_mysql else ""
     raise TypeError(
-        "expected one connection of psycopg 3 or 2, asyncpg, PyMySQL or sqlite3, or over one of these a Session or "
-        f"Connection of SQLAlchemy or Django's `connection`; got {type_name(raw)}{hint}"
+        "expected one connection of psycopg 3 or 2, asyncpg, PyMySQL, asyncmy or sqlite3, or over one of these a "
+        f"Session or Connection of SQLAlchemy or Django's `connection`; got {type_name(raw)}{hint}"
     )

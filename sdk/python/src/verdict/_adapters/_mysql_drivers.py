@@ -19,7 +19,7 @@ from .._db._mysql import DEADLOCK, XAER_RMFAIL
 from .._db._parallel import SENT
 from .._db._patches import EndHandler, Patches
 from .._guards._stray_calls import guard_commit_and_rollback
-from .._rpc._calls import Steps, run
+from .._rpc._calls import Steps, run, run_async
 from ._internals import Internals, missing
 
 # Two flags in each reply.
@@ -44,7 +44,7 @@ class Mysql(Driver):
     was_rollback_incomplete = False
     """Whether a deadlock has ended the branch with that warning. The next statement would clear it."""
     _sender: Any = None
-    """The connection of PyMySQL or mysqlclient through which all cursors send, also for `callproc`."""
+    """The library's own connection, through which all cursors send, also for `callproc`."""
 
     def enter_branch(self, patches: Patches) -> None:
         self.was_rollback_incomplete = False
@@ -53,6 +53,13 @@ class Mysql(Driver):
             _inspect_errors(self, self._sender, "query", patches)
         elif (connector := _find_owner(self.raw, "cmd_query")) is not None:
             _inspect_errors(self, connector, "cmd_query", patches)
+
+    def inspect_error(self, error: Exception) -> Steps[None]:
+        """The hint goes into the message: Django and SQLAlchemy would not copy a note into their own errors."""
+        if error_number(error) == XAER_RMFAIL and "ACTIVE" in str(error):
+            _add_hint(error)
+        elif error_number(error) == DEADLOCK:
+            self.was_rollback_incomplete |= yield from has_rollback_warning(self)
 
     def intercept_end(self, branch: EndHandler, patches: Patches) -> bool:
         is_guarded = guard_commit_and_rollback(self, branch, patches)
@@ -87,8 +94,9 @@ class Mysql(Driver):
         """A reconnect makes a new one. None if the library does not tell."""
         return getattr(self.raw, "_sock", None)
 
-    def connect_another(self) -> Mysql | None:
+    def connect_another(self) -> Steps[Mysql | None]:
         """A new connection with the same settings, if the library allows it."""
+        yield from ()
         return None
 
     def insert_new(self, sql: str, *values: object) -> Steps[bool]:
@@ -132,14 +140,14 @@ class Pymysql(Mysql):
     def skips_cursor(self) -> bool:
         return _PYMYSQL.exist(self.raw) and is_unchanged(self.raw.cursorclass)
 
-    def connect_another(self) -> Mysql | None:
+    def connect_another(self) -> Steps[Mysql | None]:
         if not _PYMYSQL.exist(raw := unwrap(self.raw)):
             return None
         other = object.__new__(raw.__class__)
         # The settings, without the socket and without the methods that guard the branch.
         vars(other).update({name: value for name, value in vars(raw).items() if not inspect.isfunction(value)})
         other._sock = other._rfile = None
-        other.connect()
+        yield other.connect()
         return Mysql(other)
 
     def control(self, *statements: str) -> Steps[Result]:
@@ -165,17 +173,13 @@ def _find_owner(raw: Any, method: str) -> Any:
 
 
 def _inspect_errors(driver: Mysql, owner: Any, method: str, patches: Patches) -> None:
-    """The hint goes into the message: Django and SQLAlchemy would not copy a note into their own errors."""
     send = getattr(owner, method)
 
     def explained(*arguments: Any, **options: Any) -> Any:
         try:
             return send(*arguments, **options)
         except Exception as error:
-            if error_number(error) == XAER_RMFAIL and "ACTIVE" in str(error):
-                _add_hint(error)
-            elif error_number(error) == DEADLOCK:
-                driver.was_rollback_incomplete |= run(has_rollback_warning(driver))
+            run(driver.inspect_error(error))
             raise
 
     patches.replace(owner, method, explained)
@@ -191,16 +195,19 @@ def _add_hint(error: Any) -> None:
 
 
 def _wrap_reconnect(driver: Mysql, branch: EndHandler, patches: Patches) -> None:
-    """After PyMySQL's `ping` has replaced a lost connection, autocommit would commit the rest of the work."""
-    raw = unwrap(driver.raw)
+    """After `ping` has replaced a lost connection, autocommit would commit the rest of the work."""
+    raw, play = unwrap(driver.raw), run_async if driver.is_async else run
     original = raw.connect
 
-    def connect(*arguments: Any, **options: Any) -> None:
+    def skip_commit() -> Steps[None]:
+        yield from ()
+
+    def connect(*arguments: Any, **options: Any) -> Steps[None]:
         # Some versions call `commit` after their `init_command`.
         with Patches() as meanwhile:
-            meanwhile.replace(raw, "commit", lambda: None)
-            original(*arguments, **options)
+            meanwhile.replace(raw, "commit", lambda: play(skip_commit()))
+            yield original(*arguments, **options)
         if branch.is_enlisted():
-            run(driver.begin())
+            yield from driver.begin()
 
-    patches.replace(raw, "connect", connect)
+    patches.replace(raw, "connect", lambda *arguments, **options: play(connect(*arguments, **options)))

@@ -414,7 +414,9 @@ def block_writes(given: Any, patches: Patches) -> None:
         raise RuntimeError(NOT_ENLISTED)
 
     def refuse_autocommit(connection: Any) -> None:
-        if connection.connection.dbapi_connection.autocommit:
+        # In MariaDB and MySQL, DDL commits the statements before it.
+        is_postgres = connection.dialect.name == "postgresql"
+        if not is_postgres or connection.connection.dbapi_connection.autocommit:
             refuse(connection)
 
     if (owner := _blocking(given)) is not given:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from ..types import Aborted, HeuristicOutcome, Refused, Unknown
 from ._drivers import error_code, error_number, libraries
 
-_DRIVERS = {"psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb", "mysql"}
+_DRIVERS = {"psycopg", "psycopg2", "asyncpg", "pymysql", "asyncmy", "MySQLdb", "mysql"}
 _LIBRARIES = {*_DRIVERS, "_mysql_connector", "sqlalchemy", "django", "verdict"}
 # Serialization failures, deadlocks within one database, lock timeouts and NOWAIT.
 CONFLICTS = ("40001", "40P01", "55P03", 1213, 1205, 1020, 3572)

@@ -196,7 +196,7 @@ class BaseTransaction:
     def _add_branch(self, resource: str, opened: DatabaseSession, guard_commit: bool | None = None, level: str = "") -> Steps[None]:
         if not opened.driver.can_prepare:
             raise TypeError(
-                f"{type_name(opened.driver.raw)} can't prepare a transaction: use psycopg 3 or 2, asyncpg or PyMySQL, "
+                f"{type_name(opened.driver.raw)} can't prepare a transaction: use psycopg 3 or 2, asyncpg, PyMySQL or asyncmy, "
                 "or a BranchTable for SQLite"
             )
         if any(database.uses(opened) for database in self._databases):

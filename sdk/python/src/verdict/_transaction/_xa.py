@@ -26,7 +26,7 @@ from .._db._errors import CONFLICTS
 from .._db._kept_writes import KEPT_WRITES, has_rollback_warning, is_only_temporary
 from .._db._mysql import DEADLOCK, NO_SUCH_TABLE, XAER_RMFAIL, check_server, quote, read_statements
 from .._guards._procedures import ProcedureWatch
-from .._rpc._calls import Steps
+from .._rpc._calls import Steps, with_block
 from ..contract import Refusal
 from ..types import Refused
 from ._database_check import MYSQL_SERVER, find_mismatch
@@ -49,7 +49,7 @@ _LOST = "the connection was lost, and the branch with it"
 _checked: weakref.WeakSet[object] = weakref.WeakSet()
 # Connections that reach their server without a proxy.
 _direct: weakref.WeakSet[object] = weakref.WeakSet()
-# What `_identify` has found, by PyMySQL's socket. A reconnect makes a new one.
+# What `_identify` has found, by the connection's socket. A reconnect makes a new one.
 _identities: weakref.WeakKeyDictionary[object, tuple[Any, ...]] = weakref.WeakKeyDictionary()
 # The servers of MariaDB that were seen to release a prepared branch from its session.
 _releasing_servers: set[str] = set()
@@ -234,9 +234,8 @@ class XaBranch(DatabaseBranch):
 
     def _execute_outside(self, sql: str) -> Steps[None]:
         """A branch accepts no DDL. Beginning it anew loses an earlier SET TRANSACTION, so another session is better."""
-        if other := self._driver.connect_another():
-            with other.raw:
-                yield from other.execute(sql)
+        if other := (yield from self._driver.connect_another()):
+            yield from with_block(other.raw, lambda _: other.execute(sql))
         else:
             # XA START has shown that the application has no open transaction, which DDL would commit.
             yield from self._roll_back()
