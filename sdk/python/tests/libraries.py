@@ -24,7 +24,7 @@ class Library:
         self.db = yield self.connect()
 
     def close(self):
-        yield self.db.close()
+        yield self.db.ensure_closed() if isinstance(self.db, asyncmy.Connection) else self.db.close()
 
     def execute(self, sql):
         return (self.db if hasattr(self.db, "execute") else self.db.cursor()).execute(sql)
@@ -45,18 +45,11 @@ class Library:
         return result
 
 
-class Asyncmy(Library):
-    def __init__(self, server, name="asyncmy", **options):
-        super().__init__(name, server, lambda: asyncmy.connect(**server.login | options), is_async=True)
-
-    def close(self):
-        yield self.db.ensure_closed()
-
-
 def engine_for(server, driver):
     url = f"{'mysql' if server.kind == 'mariadb' else 'postgresql'}+{driver}:{server.url.partition(':')[2]}"
     options = {"ssl_disabled": True} if driver == "pymysql" else {}
-    return create_async_engine(url) if "async" in driver else sqlalchemy.create_engine(url, connect_args=options)
+    is_async = "async" in driver or driver == "aiomysql"
+    return create_async_engine(url) if is_async else sqlalchemy.create_engine(url, connect_args=options)
 
 
 class SqlAlchemy(Library):
@@ -111,7 +104,7 @@ def all_libraries(postgres, mariadb):
         Library("asyncpg", postgres, lambda: asyncpg.connect(url), True),
         Library("PyMySQL", mariadb, lambda: pymysql.connect(**login)),
         Library("PyMySQL, dicts", mariadb, lambda: pymysql.connect(**login, cursorclass=pymysql.cursors.DictCursor)),
-        Asyncmy(mariadb),
+        Library("asyncmy", mariadb, lambda: asyncmy.connect(**mariadb.login), True),
         *[SqlAlchemy(kind, *driver) for kind in ("Core", "ORM") for driver in drivers],
         SqlAlchemy("scoped", postgres, "psycopg"),
         Django(postgres, "default"),

@@ -18,11 +18,12 @@ import uuid
 import warnings
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 from ._participant import _listing, _rules
 from ._rpc._calls import Steps, run, run_async, with_block
 from ._db._locations import locate
+from ._participant._engine_store import AsyncEngineStore, is_from_sqlalchemy, open_engine_store
 from ._participant._mysql_store import MysqlStore
 from ._participant._rules import Answer, Plan, Row, State
 from ._participant._stores import PURGE_BATCH, AsyncPostgres, Postgres, RolledBackError, Sqlite
@@ -47,6 +48,18 @@ class _NewStamp(Exception):
     """The first request of another incarnation of the cluster."""
 
 
+class _Engine(Protocol):
+    """An engine of SQLAlchemy, which the SDK does not depend on."""
+
+    def dispose(self) -> Any: ...
+
+
+class _SessionMaker(Protocol):
+    """A `sessionmaker` or an `async_sessionmaker`."""
+
+    kw: dict[str, Any]
+
+
 class BranchTable(ResourceManager):
     """A participant with an SQLite file, or a PostgreSQL, MariaDB or MySQL database.
 
@@ -54,6 +67,9 @@ class BranchTable(ResourceManager):
     tables are created, and those of an earlier release are migrated. Each function gets a
     connection of that driver in an open transaction, and the branch. It must neither begin nor end a transaction, and
     it may run again if the database has aborted the transaction.
+
+    `database` can also be SQLAlchemy's `Engine` or `sessionmaker` for PostgreSQL, MariaDB or MySQL. Each function then gets a
+    `Session`, which is flushed when the function returns.
 
     - `reserve` does what may fail, such as taking a seat. Raise `Refusal` for a business reason. A violated constraint refuses
       too. Return `Done` if a saga's step has taken effect.
@@ -63,18 +79,23 @@ class BranchTable(ResourceManager):
 
     def __init__(
         self,
-        database: str | os.PathLike[str],
+        database: str | os.PathLike[str] | _Engine | _SessionMaker,
         reserve: Callable[[Any, Branch], Done | ReadOnly | None],
         confirm: Callable[[Any, Branch], None],
         cancel: Callable[[Any, Branch], None],
     ):
         if any(inspect.iscoroutinefunction(function) for function in (reserve, confirm, cancel)):
             raise TypeError("a BranchTable can't run coroutines: use verdict.AsyncBranchTable")
-        self._store: Any = _open_store(database)
+        self._store: Any
+        if is_from_sqlalchemy(database):
+            self._store = open_engine_store(database)
+            reserve, confirm, cancel = map(self._store.with_session, (reserve, confirm, cancel))
+        else:
+            self._store = _open_store(database)
         self._table = _Table(self._store, time.sleep, reserve, confirm, cancel)
 
     def close(self) -> None:
-        """Closes the connections to the database."""
+        """Closes the connections to the database. Those of an engine stay in its pool."""
         self._store.close()
 
     def prepare(self, branch: Branch) -> Done | ReadOnly | None:
@@ -99,29 +120,31 @@ class BranchTable(ResourceManager):
 
 
 class AsyncBranchTable(AsyncResourceManager):
-    """A `BranchTable` for asyncio: its functions are coroutines, and get an `AsyncConnection` of psycopg 3.
+    """A `BranchTable` for asyncio: its functions are coroutines.
 
-    `database` is a URL postgres://…. The constructor connects to it, and blocks meanwhile.
+    If `database` is SQLAlchemy's `AsyncEngine` or `async_sessionmaker` for PostgreSQL, MariaDB or MySQL, they get an
+    `AsyncSession`. The first request then checks the server and creates the tables.
+
+    If it is a URL postgres://…, they get an `AsyncConnection` of psycopg 3. The constructor then connects, and blocks meanwhile.
     """
 
     def __init__(
         self,
-        database: str,
+        database: str | _Engine | _SessionMaker,
         reserve: Callable[[Any, Branch], Awaitable[Done | ReadOnly | None]],
         confirm: Callable[[Any, Branch], Awaitable[None]],
         cancel: Callable[[Any, Branch], Awaitable[None]],
     ):
-        if not isinstance(database, str):
-            raise TypeError(f"expected a connection string of PostgreSQL, got {type(database).__name__}")
-        kind, location = locate(database) if database else ("postgres", "")
-        # libpq has more keywords than `locate` knows.
-        if kind == "mysql" or (kind == "sqlite" and "=" not in location):
-            raise ValueError("an AsyncBranchTable needs PostgreSQL: use a BranchTable, which AsyncParticipants serves too")
-        self._store = AsyncPostgres(location)
+        self._store: Any
+        if is_from_sqlalchemy(database):
+            self._store = AsyncEngineStore(database)
+            reserve, confirm, cancel = map(self._store.with_session, (reserve, confirm, cancel))
+        else:
+            self._store = _open_async_store(database)
         self._table = _Table(self._store, asyncio.sleep, reserve, confirm, cancel)
 
     async def close(self) -> None:
-        """Closes the connections to the database."""
+        """Closes the connections to the database. Those of an engine stay in its pool."""
         await self._store.close()
 
     async def prepare(self, branch: Branch) -> Done | ReadOnly | None:
@@ -145,7 +168,19 @@ class AsyncBranchTable(AsyncResourceManager):
         return await run_async(self._table.recover(limit))
 
 
-def _open_store(database: str | os.PathLike[str]) -> Any:
+def _open_async_store(database: object) -> AsyncPostgres:
+    if not isinstance(database, str):
+        raise TypeError(f"expected an AsyncEngine or a connection string of PostgreSQL, got {type(database).__name__}")
+    kind, location = locate(database) if database else ("postgres", "")
+    if kind == "mysql":
+        raise ValueError('for MariaDB and MySQL, pass create_async_engine("mysql+asyncmy://…"), or use a BranchTable')
+    # libpq has more keywords than `locate` knows.
+    if kind == "sqlite" and "=" not in location:
+        raise ValueError("for SQLite, use a BranchTable, which AsyncParticipants serves too")
+    return AsyncPostgres(location)
+
+
+def _open_store(database: object) -> Any:
     if isinstance(database, os.PathLike):
         return Sqlite(os.fspath(database))
     if not isinstance(database, str):

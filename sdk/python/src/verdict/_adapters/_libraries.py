@@ -41,9 +41,16 @@ def driver_for(raw: Any) -> Driver:
         is_async = is_for_asyncio(raw) or inspect.iscoroutinefunction(getattr(raw, "commit", None))
         if not is_async and not getattr(raw, "async_", False):
             return next((kind for name, kind in _BLOCKING.items() if name in found), Driver)(raw)
-    is_other_async_mysql = "aiomysql" in libraries(raw) or (is_for_asyncio(raw) and libraries(raw) & {"mysql", "mariadb"})
-    hint = f". {USE_ASYNCMY}" if is_other_async_mysql else ""
+    hint = f". {USE_ASYNCMY}" if _is_other_async_mysql(raw) else ""
     raise TypeError(
         "expected one connection of psycopg 3 or 2, asyncpg, PyMySQL, asyncmy or sqlite3, or over one of these a "
         f"Session or Connection of SQLAlchemy or Django's `connection`; got {type_name(raw)}{hint}"
     )
+
+
+def _is_other_async_mysql(raw: object) -> bool:
+    found = libraries(raw)
+    if found & {"mysql", "mariadb"}:
+        # These packages have blocking connections too.
+        return is_for_asyncio(raw)
+    return "aiomysql" in found

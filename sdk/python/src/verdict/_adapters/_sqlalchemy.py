@@ -423,27 +423,32 @@ def block_writes(given: Any, patches: Patches) -> None:
         _check_each_use(owner, refuse_autocommit, refuse, patches)
 
 
+def intercept_commit(connection: Any, check: Callable[[Any], None], patches: Patches) -> None:
+    """If the check raises `RuntimeError`, the connection rolls back. After a failed commit SQLAlchemy would not."""
+    _CONNECTION.require(connection)
+    commit = connection._commit_impl
+
+    def checked_commit() -> None:
+        try:
+            check(connection)
+        except RuntimeError:
+            with contextlib.suppress(Exception):
+                connection._rollback_impl()
+            raise
+        commit()
+
+    patches.replace(connection, "_commit_impl", checked_commit)
+
+
 def _check_each_use(
     owner: Any, check_statement: Callable[[Any], None], check_commit: Callable[[Any], None], patches: Patches
 ) -> None:
     """Calls the checks on each connection that the owner has or takes."""
 
     def watch(connection: Any) -> None:
-        _CONNECTION.require(connection)
-        commit = connection._commit_impl
-
-        def checked_commit() -> None:
-            try:
-                check_commit(connection)
-            except RuntimeError:
-                with contextlib.suppress(Exception):
-                    connection._rollback_impl()
-                raise
-            commit()
-
+        intercept_commit(connection, check_commit, patches)
         _listen(patches, connection, "before_cursor_execute", lambda *_: check_statement(connection))
         patches.replace(connection, "_verdict_check", lambda: check_statement(connection))
-        patches.replace(connection, "_commit_impl", checked_commit)
 
     if hasattr(owner, "get_bind"):
         for connection in {entry[0] for entry in getattr(owner.get_transaction(), "_connections", {}).values()}:

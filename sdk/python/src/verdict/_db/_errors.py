@@ -27,6 +27,11 @@ _BROKEN = ("TransactionManagementError", "PendingRollbackError")
 _CONSEQUENCES = ("25P02", 1305, 1399)
 
 
+def is_from_driver(error: BaseException) -> bool:
+    """The application's own errors may have numbers too."""
+    return bool(libraries(error) & _DRIVERS)
+
+
 def conflict_code(error: BaseException) -> str:
     """The database's code if the work has lost against another transaction. Otherwise empty."""
     return next((error_code(each) for each in _database_errors(error) if _code(each) in CONFLICTS), "")
@@ -86,8 +91,7 @@ def _database_errors(error: BaseException) -> list[BaseException]:
 
 
 def _code(error: BaseException) -> int | str | None:
-    """None unless a driver has raised it: the application's own errors may have numbers too."""
-    return (error_number(error) or error_code(error)) if libraries(error) & _DRIVERS else None
+    return (error_number(error) or error_code(error)) if is_from_driver(error) else None
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

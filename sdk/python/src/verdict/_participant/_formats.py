@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from contextlib import closing
-from typing import Any
 
-from .._adapters._libraries import driver_for
-from .._db._drivers import error_number
+from .._db._drivers import Driver, error_number
 from .._rpc._calls import run
 
 FORMAT = 2
@@ -18,9 +16,8 @@ _HAS_STAMP = {
 }
 
 
-def read_format(connection: Any) -> int | None:
+def read_format(driver: Driver) -> int | None:
     """None if there is no branch table yet. Raises for a format that this release does not know."""
-    driver = driver_for(connection)
     if not run(driver.value(_HAS_STAMP[driver.dialect])):
         return None
     found: int | None = run(driver.value("SELECT format FROM verdict_stamp WHERE id = 1"))
@@ -29,12 +26,11 @@ def read_format(connection: Any) -> int | None:
     return found
 
 
-def migrate(connection: Any) -> None:
+def migrate(driver: Driver) -> None:
     """Brings an older table to the present format. The format is set last, so it can be repeated after a kill."""
-    if read_format(connection) != 1:
+    if read_format(driver) != 1:
         return
-    driver = driver_for(connection)
-    with closing(connection.cursor()) as cursor:
+    with closing(driver.raw.cursor()) as cursor:
         cursor.execute("SELECT * FROM verdict_branch LIMIT 0")
         has_column = any(column[0] == "result" for column in cursor.description)
     kind = "bytea" if driver.dialect == "postgres" else "BLOB"

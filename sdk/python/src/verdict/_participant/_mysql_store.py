@@ -1,17 +1,20 @@
-"""A branch table in MariaDB or MySQL, over PyMySQL. It has the methods of the stores in _stores.py."""
+"""A branch table in MariaDB or MySQL. It has the methods of the stores in _stores.py."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
 from .._adapters._mysql_drivers import Mysql
+from .._core._values import as_text
 from .._db._connections import connect_mysql
 from .._db._default_tls import MYSQL_REMEDY, naming_remedy
-from .._db._drivers import error_code, error_number
+from .._db._drivers import Driver, error_code, error_number
+from .._db._errors import is_from_driver
 from .._db._locations import mysql_options
 from .._db._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
 from .._rpc._calls import run
@@ -29,78 +32,34 @@ _REJECTIONS = (1644, 3819, 4025)
 _STAMP = "SELECT format, cluster, incarnation, 0 FROM verdict_stamp WHERE id = 1"
 
 
-class MysqlStore:
-    """A connection for each call that runs at the same time."""
+class MysqlRecords(ABC):
+    """The statements of a branch table in MariaDB or MySQL. A subclass has the connections."""
 
-    def __init__(self, url: str):
-        self._options = mysql_options(url)
-        self._database = quote(str(self._options["database"]))
-        self._pymysql = import_module("pymysql")
-        self._idle: list[Any] = []
-        with naming_remedy(MYSQL_REMEDY, is_default=self._options["tls"].is_default), self._connect() as db:
-            run(check_server(Mysql(db), for_xa=False))
-            if read_format(db) is None or not self._has_tables(db):
-                for statement in read_statements("mysql.sql"):
-                    self._execute(db, statement)
-            migrate(db)
+    _database: str
+    """Its quoted name."""
 
-    def _has_tables(self, db: Any) -> bool:
-        """The row of the horizon is written last."""
-        try:
-            self._execute(db, "SELECT 1 FROM verdict_branch LIMIT 0")
-            return bool(self._execute(db, "SELECT 1 FROM verdict_horizon"))
-        except Exception as error:
-            if error_number(error) != NO_SUCH_TABLE:
-                raise
-            return False
+    @abstractmethod
+    def transaction(self) -> AbstractContextManager[Any]: ...
+
+    @abstractmethod
+    def _fetch(self, db: Any, sql: str, values: tuple[object, ...]) -> list[tuple[Any, ...]]:
+        """Runs a statement that has `%s` for each value."""
+
+    def set_up(self, driver: Driver) -> None:
+        """Checks the server, and creates or migrates the tables. The driver blocks."""
+        run(check_server(driver, for_xa=False))
+        if (database := run(driver.value("SELECT DATABASE()"))) is None:
+            raise ValueError("the connection names no database: add one to its URL")
+        self._database = quote(as_text(database))
+        if read_format(driver) is None or not _has_tables(driver):
+            for statement in read_statements("mysql.sql"):
+                run(driver.execute(statement))
+        migrate(driver)
 
     def _execute(self, db: Any, sql: str, *values: object) -> list[tuple[Any, ...]]:
         # The service's code may have changed the session's database.
         sql = sql.replace("?", "%s").replace(" verdict_", f" {self._database.replace('%', '%%')}.verdict_")
-        with db.cursor() as cursor:
-            cursor.execute(sql, values)
-            return list(cursor.fetchall())
-
-    def _connect(self) -> Any:
-        isolation = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
-        db = connect_mysql(**self._options, autocommit=True, binary_prefix=True, init_command=isolation)
-        db.begin = db.commit = db.rollback = _refuse_end
-        return db
-
-    def close(self) -> None:
-        while self._idle:
-            self._idle.pop().close()
-
-    def _begin(self) -> Any:
-        while True:
-            try:
-                db, is_new = self._idle.pop(), False
-            except IndexError:
-                db, is_new = self._connect(), True
-                # Work that goes on after an ignored deadlock must not commit by itself.
-                db.autocommit(False)
-            try:
-                self._execute(db, "BEGIN")
-                return db
-            except self._pymysql.Error:
-                run(Mysql(db).close())
-                if is_new:
-                    raise
-
-    @contextmanager
-    def transaction(self) -> Iterator[Any]:
-        db = self._begin()
-        try:
-            yield db
-            self._execute(db, "COMMIT")
-        except BaseException:
-            try:
-                self._execute(db, "ROLLBACK")
-                self._idle.append(db)
-            except self._pymysql.Error:
-                run(Mysql(db).close())
-            raise
-        self._idle.append(db)
+        return self._fetch(db, sql, values)
 
     @contextmanager
     def guard(self) -> Iterator[None]:
@@ -161,17 +120,85 @@ class MysqlStore:
             return int(self._execute(db, _HORIZON)[0][0])
 
     def is_conflict(self, error: Exception) -> bool:
-        return isinstance(error, self._pymysql.Error) and error_number(error) in _CONFLICTS
+        return is_from_driver(error) and error_number(error) in _CONFLICTS
 
     def refusal(self, error: Exception) -> Refusal | None:
         number, state = error_number(error), getattr(error, "sqlstate", None) or ""
-        if not number or not isinstance(error, self._pymysql.Error):
+        if not number or not is_from_driver(error):
             return None
         retryable = number in _CONFLICTS + _TIMEOUTS
-        is_bad_data = isinstance(error, self._pymysql.IntegrityError | self._pymysql.DataError)
+        is_bad_data = type(error).__name__ in ("IntegrityError", "DataError")
         if retryable or is_bad_data or number in _REJECTIONS or state[:2] in ("22", "23", "45"):
             return Refusal(str(error.args[-1]), error_code(error), retryable=retryable)
         return None
+
+
+class MysqlStore(MysqlRecords):
+    """A connection of PyMySQL for each call that runs at the same time."""
+
+    def __init__(self, url: str):
+        self._options = mysql_options(url)
+        self._pymysql = import_module("pymysql")
+        self._idle: list[Any] = []
+        with naming_remedy(MYSQL_REMEDY, is_default=self._options["tls"].is_default), self._connect() as db:
+            self.set_up(Mysql(db))
+
+    def _fetch(self, db: Any, sql: str, values: tuple[object, ...]) -> list[tuple[Any, ...]]:
+        with db.cursor() as cursor:
+            cursor.execute(sql, values)
+            return list(cursor.fetchall())
+
+    def _connect(self) -> Any:
+        isolation = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
+        db = connect_mysql(**self._options, autocommit=True, binary_prefix=True, init_command=isolation)
+        db.begin = db.commit = db.rollback = _refuse_end
+        return db
+
+    def close(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
+
+    def _begin(self) -> Any:
+        while True:
+            try:
+                db, is_new = self._idle.pop(), False
+            except IndexError:
+                db, is_new = self._connect(), True
+                # Work that goes on after an ignored deadlock must not commit by itself.
+                db.autocommit(False)
+            try:
+                self._execute(db, "BEGIN")
+                return db
+            except self._pymysql.Error:
+                run(Mysql(db).close())
+                if is_new:
+                    raise
+
+    @contextmanager
+    def transaction(self) -> Iterator[Any]:
+        db = self._begin()
+        try:
+            yield db
+            self._execute(db, "COMMIT")
+        except BaseException:
+            try:
+                self._execute(db, "ROLLBACK")
+                self._idle.append(db)
+            except self._pymysql.Error:
+                run(Mysql(db).close())
+            raise
+        self._idle.append(db)
+
+
+def _has_tables(driver: Driver) -> bool:
+    """The row of the horizon is written last."""
+    try:
+        run(driver.execute("SELECT 1 FROM verdict_branch LIMIT 0"))
+        return bool(run(driver.value("SELECT 1 FROM verdict_horizon")))
+    except Exception as error:
+        if error_number(error) != NO_SUCH_TABLE:
+            raise
+        return False
 
 
 def _refuse_end() -> None:

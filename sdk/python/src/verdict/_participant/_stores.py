@@ -8,14 +8,18 @@ import re
 import sqlite3
 import threading
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from importlib import resources
 from typing import Any
 
+from .._adapters._libraries import driver_for
 from .._rpc._calls import Steps, run, run_async, with_block
 from .._db._connections import postgres_keepalive
 from .._db._default_tls import POSTGRES_REMEDY, naming_remedy, postgres_tls
+from .._db._drivers import Driver, Result
+from .._db._mysql import read_statements
 from ._formats import FORMAT, migrate, read_format
 from .._core._logs import log
 from ._rules import Row, State
@@ -35,6 +39,7 @@ _BLOCKED = _RUNNING + 1
 _NEXT_MARK = f"WHEN {_RUNNING} THEN {_BLOCKED} ELSE {_RUNNING}"
 _LOCK_BRANCH = f"""INSERT INTO verdict_branch AS branch (xid, number, state, payload, keep_until_ms) VALUES (%s, 5, '', {_RUNNING})
     ON CONFLICT (xid, number) DO UPDATE SET keep_until_ms = CASE branch.keep_until_ms {_NEXT_MARK} END RETURNING {_COLUMNS}"""
+_LOCK_STAMP = "LOCK TABLE verdict_stamp IN ROW SHARE MODE"
 _READ_FENCE = "SELECT format, cluster, incarnation, horizon_ms FROM verdict_stamp JOIN verdict_horizon USING (id) WHERE id = 1"
 # A prepared statement is missing, or exists already.
 _OTHER_SESSION = ("26000", "42P05")
@@ -67,9 +72,9 @@ class Sqlite:
             raise
 
     def _create_tables(self) -> None:
-        if read_format(self._db) == 1:
+        if read_format(driver_for(self._db)) == 1:
             with self.transaction() as db:
-                migrate(db)
+                migrate(driver_for(db))
         journal = self._db.execute("PRAGMA journal_mode = WAL").fetchone()[0]
         if journal != "wal":
             raise ValueError(f"journal_mode is {journal}, must be wal: open the table on a plain file")
@@ -166,16 +171,122 @@ def _steps(method: Callable[..., Steps[Any]]) -> Callable[..., Any]:
     """For a method that yields what it waits for: it blocks in `Postgres`, and is a coroutine in `AsyncPostgres`."""
 
     @functools.wraps(method)
-    def call(self: Postgres, *arguments: Any) -> Any:
+    def call(self: PostgresRecords, *arguments: Any) -> Any:
         return self.run(method(self, *arguments))
 
     return call
 
 
-class Postgres:
-    """A connection for each call that runs at the same time."""
+class PostgresRecords(ABC):
+    """The statements of a branch table in PostgreSQL. A subclass has the connections."""
 
     run: Any = staticmethod(run)
+
+    @abstractmethod
+    def transaction(self) -> AbstractContextManager[Any]: ...
+
+    @abstractmethod
+    def _send(self, db: Any, sql: str, *values: object) -> Steps[Result]:
+        """Runs a statement that has `%s` for each value."""
+
+    def set_up(self, driver: Driver) -> None:
+        """Checks the server, and creates or migrates the tables. The driver blocks, and has an open transaction."""
+        for setting in ("fsync", "full_page_writes", "synchronous_commit"):
+            if run(driver.value(f"SHOW {setting}")) != "off":
+                continue
+            text = f"{setting} is off: with it a vote is not durable, turn it on"
+            if setting == "synchronous_commit":
+                raise ValueError(text)
+            if not run(driver.value(_HAS_DURABLE_STORAGE)):
+                raise ValueError(f"{text}; if the storage is durable without it, set verdict.durable_storage to on")
+        # Concurrent creation of the same tables would fail.
+        run(driver.execute("SELECT pg_advisory_xact_lock(hashtextextended('verdict_branch', 0))"))
+        migrate(driver)
+        names = ("verdict_branch", "verdict_stamp", "verdict_horizon")
+        if any(run(driver.value(f"SELECT to_regclass('{name}') IS NULL")) for name in names):
+            for statement in read_statements("postgres.sql"):
+                run(driver.execute(statement))
+
+    @contextmanager
+    def guard(self) -> Iterator[None]:
+        yield
+
+    @_steps
+    def lock(self, db: Any, branch: Branch) -> Steps[tuple[Stamp, Row | None]]:
+        """The order matters: the stamp, the branch, the horizon. See postgres/table/store.rs of the Rust crate."""
+        found, stamp = yield from self._lock_and_read(db, branch)
+        if stamp is None:
+            raise RuntimeError("the row of verdict_stamp or verdict_horizon is missing: restore it")
+        return _stamp(*stamp), _row(found)
+
+    def _lock_and_read(self, db: Any, branch: Branch) -> Steps[tuple[Any, Any]]:
+        """Returns the rows of the branch and of the stamp."""
+        yield from self._send(db, _LOCK_STAMP)
+        locked = yield from self._send(db, _LOCK_BRANCH % "%s, %s", branch.xid.bytes, branch.number)
+        fence = yield from self._send(db, _READ_FENCE)
+        return locked.rows[0], next(iter(fence.rows), None)
+
+    @_steps
+    def save(self, db: Any, branch: Branch, row: Row, keep_until_ms: int) -> Steps[None]:
+        update = f"""UPDATE verdict_branch SET state = %s, payload = %s, reason = %s, source_code = %s, retryable = %s,
+            keep_until_ms = %s, result = %s WHERE xid = %s AND number = %s AND keep_until_ms = {_RUNNING}"""
+        saved = yield from self._send(db, update, *_values(row), keep_until_ms, row.result, branch.xid.bytes, branch.number)
+        if saved.changed != 1:
+            raise RolledBackError(_ENDED)
+
+    @_steps
+    def lock_stamp(self, db: Any) -> Steps[Stamp]:
+        """Waits for all transactions that have read the stamp."""
+        yield from self._send(db, "LOCK TABLE verdict_stamp IN EXCLUSIVE MODE")
+        query = "SELECT format, cluster, incarnation, 0 FROM verdict_stamp WHERE id = 1"
+        return _stamp(*(yield from self._send(db, query)).rows[0])
+
+    @_steps
+    def save_stamp(self, db: Any, stamp: Stamp) -> Steps[None]:
+        update = "UPDATE verdict_stamp SET cluster = %s, incarnation = %s WHERE id = 1"
+        yield from self._send(db, update, stamp.cluster, stamp.incarnation)
+
+    @_steps
+    def purge(self, horizon_ms: int) -> Steps[int]:
+        # Two transactions: the horizon is durable before anything is deleted.
+        update = "UPDATE verdict_horizon SET horizon_ms = %s WHERE id = 1 AND horizon_ms < %s"
+        yield from self._send_alone(update, horizon_ms, horizon_ms)
+        delete = """DELETE FROM verdict_branch branch USING (SELECT xid, number FROM verdict_branch
+            WHERE xid < %s AND state <> 0 AND keep_until_ms < %s ORDER BY xid, number LIMIT %s
+            FOR UPDATE SKIP LOCKED) old WHERE branch.xid = old.xid AND branch.number = old.number"""
+        return (yield from self._send_alone(delete, horizon_ms.to_bytes(6, "big"), horizon_ms, PURGE_BATCH)).changed
+
+    @_steps
+    def in_doubt(self, limit: int) -> Steps[list[tuple[Any, ...]]]:
+        return (yield from self._send_alone(_IN_DOUBT.replace("?", "%s"), limit)).rows
+
+    @_steps
+    def records(self, xid: bytes, number: int, limit: int) -> Steps[list[tuple[Any, ...]]]:
+        return (yield from self._send_alone(_RECORDS.replace("?", "%s"), xid, xid, number, limit)).rows
+
+    @_steps
+    def horizon(self) -> Steps[int]:
+        return int((yield from self._send_alone(_HORIZON)).rows[0][0])
+
+    def _send_alone(self, sql: str, *values: object) -> Steps[Result]:
+        """A statement in a transaction of its own."""
+        return with_block(self.transaction(), lambda db: self._send(db, sql, *values))
+
+    def is_conflict(self, error: Exception) -> bool:
+        """Whether the same transaction may succeed now: after a deadlock, a serialization failure or a lost statement."""
+        code = _sqlstate(error)
+        return code in ("40001", "40P01") or (code in _OTHER_SESSION and "verdict_" in str(error))
+
+    def refusal(self, error: Exception) -> Refusal | None:
+        """As `Sqlite.refusal`."""
+        code = _sqlstate(error)
+        if code in ("40001", "40P01", "55P03", "57014"):
+            return Refusal(str(error), code, retryable=True)
+        return Refusal(str(error), code) if code[:2] in ("22", "23") or code == "P0001" else None
+
+
+class Postgres(PostgresRecords):
+    """A connection of psycopg for each call that runs at the same time."""
 
     def __init__(self, url: str):
         import psycopg
@@ -199,20 +310,7 @@ class Postgres:
 
     def _create_tables(self) -> None:
         with self.transaction() as db:
-            for setting in ("fsync", "full_page_writes", "synchronous_commit"):
-                if db.execute(f"SHOW {setting}").fetchone()[0] != "off":
-                    continue
-                text = f"{setting} is off: with it a vote is not durable, turn it on"
-                if setting == "synchronous_commit":
-                    raise ValueError(text)
-                if not db.execute(_HAS_DURABLE_STORAGE).fetchone()[0]:
-                    raise ValueError(f"{text}; if the storage is durable without it, set verdict.durable_storage to on")
-            # Concurrent creation of the same tables would fail.
-            db.execute("SELECT pg_advisory_xact_lock(hashtextextended('verdict_branch', 0))")
-            migrate(db)
-            names = ("verdict_branch", "verdict_stamp", "verdict_horizon")
-            if any(db.execute("SELECT to_regclass(%s) IS NULL", [name]).fetchone()[0] for name in names):
-                db.execute(_schema("postgres"))
+            self.set_up(driver_for(db))
 
     @_steps
     def close(self) -> Steps[None]:
@@ -248,19 +346,18 @@ class Postgres:
         else:
             yield db.close()
 
-    @contextmanager
-    def guard(self) -> Iterator[None]:
-        yield
+    def _send(self, db: Any, sql: str, *values: object) -> Steps[Result]:
+        cursor = yield db.execute(sql, values)
+        return Result((yield cursor.fetchall()) if cursor.pgresult.nfields else [], cursor.rowcount)
 
-    @_steps
-    def lock(self, db: Any, branch: Branch) -> Steps[tuple[Stamp, Row | None]]:
-        """The order matters: the stamp, the branch, the horizon. See postgres/table/store.rs of the Rust crate."""
+    def _lock_and_read(self, db: Any, branch: Branch) -> Steps[tuple[Any, Any]]:
+        """Takes one round trip."""
         # Several statements take no parameters.
         key = f"decode('{branch.xid.hex}', 'hex'), {branch.number:d}"
         try:
             is_prepared = self._may_prepare and (yield from self._prepare(db))
             sql = f"EXECUTE verdict_lock({key}); EXECUTE verdict_fence" if is_prepared else f"{_LOCK_BRANCH % key}; {_READ_FENCE}"
-            cursor = yield db.execute(f"LOCK TABLE verdict_stamp IN ROW SHARE MODE; {sql}")
+            cursor = yield db.execute(f"{_LOCK_STAMP}; {sql}")
         except self._psycopg.Error as error:
             if error.sqlstate in _OTHER_SESSION:
                 self._may_prepare = False
@@ -268,9 +365,7 @@ class Postgres:
         cursor.nextset()
         found = yield cursor.fetchone()
         cursor.nextset()
-        if (stamp := (yield cursor.fetchone())) is None:
-            raise RuntimeError("the row of verdict_stamp or verdict_horizon is missing: restore it")
-        return _stamp(*stamp), _row(found)
+        return found, (yield cursor.fetchone())
 
     def _prepare(self, db: Any) -> Steps[bool]:
         """Not behind a pooler, which has ids of its own, and may use another session for the next transaction."""
@@ -280,71 +375,6 @@ class Postgres:
                 yield db.execute(f"PREPARE verdict_lock AS {_LOCK_BRANCH % '$1, $2'}; PREPARE verdict_fence AS {_READ_FENCE}")
             self._is_prepared[db] = is_direct
         return self._is_prepared[db]
-
-    @_steps
-    def read_stamp(self, db: Any) -> Steps[Stamp]:
-        query = "SELECT format, cluster, incarnation, 0 FROM verdict_stamp WHERE id = 1"
-        return _stamp(*(yield (yield db.execute(query)).fetchone()))
-
-    @_steps
-    def save(self, db: Any, branch: Branch, row: Row, keep_until_ms: int) -> Steps[None]:
-        update = f"""UPDATE verdict_branch SET state = %s, payload = %s, reason = %s, source_code = %s, retryable = %s,
-            keep_until_ms = %s, result = %s WHERE xid = %s AND number = %s AND keep_until_ms = {_RUNNING}"""
-        cursor = yield db.execute(update, (*_values(row), keep_until_ms, row.result, branch.xid.bytes, branch.number))
-        if cursor.rowcount != 1:
-            raise RolledBackError(_ENDED)
-
-    @_steps
-    def lock_stamp(self, db: Any) -> Steps[Stamp]:
-        """Waits for all transactions that have read the stamp."""
-        yield db.execute("LOCK TABLE verdict_stamp IN EXCLUSIVE MODE")
-        return (yield self.read_stamp(db))
-
-    def save_stamp(self, db: Any, stamp: Stamp) -> Any:
-        values = (stamp.cluster, stamp.incarnation)
-        return db.execute("UPDATE verdict_stamp SET cluster = %s, incarnation = %s WHERE id = 1", values)
-
-    @_steps
-    def purge(self, horizon_ms: int) -> Steps[int]:
-        # Two transactions: the horizon is durable before anything is deleted.
-        update = "UPDATE verdict_horizon SET horizon_ms = %(at)s WHERE id = 1 AND horizon_ms < %(at)s"
-        yield from self._execute(update, {"at": horizon_ms})
-        delete = """DELETE FROM verdict_branch branch USING (SELECT xid, number FROM verdict_branch
-            WHERE xid < %s AND state <> 0 AND keep_until_ms < %s ORDER BY xid, number LIMIT %s
-            FOR UPDATE SKIP LOCKED) old WHERE branch.xid = old.xid AND branch.number = old.number"""
-        return (yield from self._execute(delete, (horizon_ms.to_bytes(6, "big"), horizon_ms, PURGE_BATCH))).rowcount
-
-    @_steps
-    def in_doubt(self, limit: int) -> Steps[list[tuple[bytes, int]]]:
-        return (yield (yield from self._execute(_IN_DOUBT.replace("?", "%s"), (limit,))).fetchall())
-
-    @_steps
-    def records(self, xid: bytes, number: int, limit: int) -> Steps[list[tuple[bytes, int, int]]]:
-        return (yield (yield from self._execute(_RECORDS.replace("?", "%s"), (xid, xid, number, limit))).fetchall())
-
-    @_steps
-    def horizon(self) -> Steps[int]:
-        return (yield (yield from self._execute(_HORIZON, ())).fetchone())[0]
-
-    def _execute(self, sql: str, values: Any) -> Steps[Any]:
-        """A statement in a transaction of its own."""
-
-        def execute(db: Any) -> Steps[Any]:
-            return (yield db.execute(sql, values))
-
-        return with_block(self.transaction(), execute)
-
-    def is_conflict(self, error: Exception) -> bool:
-        """Whether the same transaction may succeed now: after a deadlock, a serialization failure or a lost statement."""
-        code = getattr(error, "sqlstate", None)
-        return code in ("40001", "40P01") or (code in _OTHER_SESSION and "verdict_" in str(error))
-
-    def refusal(self, error: Exception) -> Refusal | None:
-        """As `Sqlite.refusal`."""
-        code = getattr(error, "sqlstate", None) or ""
-        if code in ("40001", "40P01", "55P03", "57014"):
-            return Refusal(str(error), code, retryable=True)
-        return Refusal(str(error), code) if code[:2] in ("22", "23") or code == "P0001" else None
 
 
 class AsyncPostgres(Postgres):
@@ -393,6 +423,10 @@ def _without_values(message: str, url: str) -> str:
     """libpq quotes parts of an invalid connection string, which may hold its password. Only an option's name is shown."""
     names = {f'"{name}"' for name in re.findall(r"(\w+)=", url)}
     return re.sub(r'".*"', lambda quoted: quoted[0] if quoted[0] in names else '"…"', message, flags=re.DOTALL)
+
+
+def _sqlstate(error: Exception) -> str:
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
 
 
 def _schema(database: str) -> str:
