@@ -10,6 +10,7 @@ import os
 import unittest
 from unittest import mock
 
+import asyncmy
 import asyncpg
 import django.db
 import mysql.connector
@@ -116,7 +117,8 @@ class Adapters(BranchTest):
                 statement = sqlalchemy.text(ROWS).execution_options(yield_per=1)
                 library.rows = yield (db.stream if library.is_async else db.execute)(statement)
             else:
-                library.rows = db.cursor("rows" if library.server is self.postgres else pymysql.cursors.SSCursor)
+                streaming = (asyncmy if library.is_async else pymysql).cursors.SSCursor
+                library.rows = db.cursor("rows" if library.server is self.postgres else streaming)
                 yield library.rows.execute(ROWS)
             yield library.rows.fetchone()
 

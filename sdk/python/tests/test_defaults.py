@@ -64,8 +64,8 @@ def use_autocommit(library: Library) -> Iterator[Any]:
         yield db.execution_options(**options) if library.kind == "Core" else db.connection(execution_options=options)
     elif hasattr(db, "set_autocommit"):
         yield db.set_autocommit(True)
-    elif isinstance(db, pymysql.Connection):
-        db.autocommit(True)
+    elif library.name.startswith(("PyMySQL", "asyncmy")):
+        yield db.autocommit(True)
     elif hasattr(db, "autocommit"):
         db.autocommit = True
 

@@ -139,7 +139,7 @@ class EndedByHand(unittest.TestCase):
                     self.assertEqual((yield self.order.commit()).outcome, outcome)
                 self.assertFalse(self.client.get(self.order.xid).heuristic)
 
-            self.for_each(scenario, "psycopg", "asyncpg", "PyMySQL", "MySQL")
+            self.for_each(scenario, "psycopg", "asyncpg", "PyMySQL", "asyncmy", "MySQL")
 
     def test_a_branch_that_the_cluster_never_knew(self):
         for verb, expected in [("COMMIT", verdict.HeuristicOutcome), ("ROLLBACK", verdict.Refused)]:

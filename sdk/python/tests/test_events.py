@@ -118,7 +118,8 @@ class Events(unittest.TestCase):
         cls.postgres, cls.mariadb, cls.sqlite = cls.servers
         cls.libraries = all_libraries(cls.postgres, cls.mariadb)
         cls.libraries.append(Library("sqlite3", cls.sqlite, lambda: sqlite3.connect(cls.sqlite.url)))
-        cls.drivers = [each for each in cls.libraries if each.name in ("psycopg", "asyncpg", "PyMySQL", "sqlite3")]
+        drivers = ("psycopg", "asyncpg", "PyMySQL", "asyncmy", "sqlite3")
+        cls.drivers = [each for each in cls.libraries if each.name in drivers]
 
     def test_a_handler_that_ends_the_transaction_blocks_its_event(self):
         debit = "INSERT INTO debit VALUES (1)"
@@ -272,7 +273,8 @@ class Events(unittest.TestCase):
             yield library.db.commit()
             self.assertEqual(library.server.state(), (100, 1))
 
-        for_each(self, [each for each in self.libraries if "ORM" in each.name and each.driver != "asyncpg"], scenario)
+        sessions = [each for each in self.libraries if "ORM" in each.name]
+        for_each(self, [each for each in sessions if each.driver not in ("asyncpg", "asyncmy")], scenario)
 
     def test_a_missing_outbox_and_a_writer_that_may_not_read_the_lanes(self):
         url, login = self.postgres.url, self.mariadb.login

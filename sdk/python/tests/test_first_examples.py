@@ -18,7 +18,8 @@ from branches import Account
 from databases import MariaDb, Postgres
 from libraries import engine_for
 from servers import BINARY, free_ports, is_listening, stop, wait_for
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import declarative_base
 from test_readme import README, example
 
 
@@ -73,12 +74,45 @@ class FirstExamples(unittest.TestCase):
         self.run_example("Your own database sessions", BANK=self.bank.url, shop_engine=engine, Account=Account)
         self.assertEqual((self.bank.value(balance), self.shop.value(balance)), (95, 105))
 
-        app, url = fastapi.FastAPI(), self.shop.url.replace("mysql:", "mysql+aiomysql:")
-        imported = {name: getattr(sqlalchemy, name) for name in ("create_engine", "make_url", "text")}
-        self.run_example("FastAPI with MariaDB or MySQL", app=app, DATABASE_URL=url, Session=Session, **imported)
-        http = httpx.AsyncClient(transport=httpx.ASGITransport(app, raise_app_exceptions=False))
-        replies = [asyncio.run(http.post("http://127.0.0.1/bookings?seat=9")).status_code for _ in range(2)]
-        self.assertEqual((replies, self.shop.value(balance)), ([200, 500], 100))
+        url = self.shop.url.replace("mysql:", "mysql+asyncmy:")
+        source = example("FastAPI with MariaDB or MySQL").replace("mysql+asyncmy://shop:secret@127.0.0.1/shop", url)
+        names = {"verdict": verdict, "app": fastapi.FastAPI(), "Account": Account}
+        exec(source, names := names | {"create_async_engine": create_async_engine, "AsyncSession": AsyncSession})
+
+        async def book_twice():
+            transport = httpx.ASGITransport(names["app"], raise_app_exceptions=False)
+            async with names["client"], httpx.AsyncClient(transport=transport) as http:
+                replies = [await http.post("http://127.0.0.1/bookings?seat=9") for _ in range(2)]
+            await names["engine"].dispose()
+            return [reply.status_code for reply in replies]
+
+        self.assertEqual((asyncio.run(book_twice()), self.shop.value(balance)), ([200, 500], 100))
+
+    def test_the_participant_with_sqlalchemy(self):
+        class Seat(declarative_base()):
+            __tablename__ = "seats"
+            seat = sqlalchemy.Column(sqlalchemy.String(9), primary_key=True)
+            held_by = sqlalchemy.Column(sqlalchemy.Text)
+            sold = sqlalchemy.Column(sqlalchemy.Boolean)
+
+        self.shop.sql("CREATE TABLE seats (seat varchar(9) PRIMARY KEY, held_by text, sold bool) SELECT '7' seat")
+        engine = engine_for(self.shop, "asyncmy")
+        seats = self.run_example("With SQLAlchemy", engine=engine, Seat=Seat)["seats"]
+
+        async def book(client):
+            async with client.atomic(vote_timeout=30) as booking:
+                booking.add("cinema", "7")
+
+        async def serve_and_book():
+            async with verdict.AsyncClient() as client, verdict.AsyncParticipants(client, {"cinema": seats}) as served:
+                served.attach()
+                await book(client)
+                with self.assertRaisesRegex(verdict.Aborted, "is taken"):
+                    await book(client)
+                await asyncio.to_thread(wait_for, "it is sold", lambda: self.shop.value("SELECT sold FROM seats"))
+            await engine.dispose()
+
+        asyncio.run(serve_and_book())
 
 
 if __name__ == "__main__":

@@ -667,44 +667,45 @@ class Asyncio(Case, unittest.IsolatedAsyncioTestCase):
 
         return lambda: self.http.post(url), with_grpc
 
-    async def check(self, work, lines, execute):
+    async def check(self, work, lines, execute, server=None):
+        conflict = "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213" if server is mariadb else CONFLICT
         for run in (work, *await self.serve(work)):
             with self.assertRaises(LateError):
                 async with self.client.atomic():
                     await run()
                     raise LateError
-            self.assertEqual(await asyncio.to_thread(self.lines), [])
+            self.assertEqual(await asyncio.to_thread(self.lines, server), [])
             async with self.client.atomic():
                 await run()
-            self.assertEqual(self.lines(), lines)
-        for run in await self.serve(lambda: execute(CONFLICT)):
+            self.assertEqual(self.lines(server), lines)
+        for run in await self.serve(lambda: execute(conflict)):
             with self.assertRaises(verdict.Aborted) as aborted:
                 async with self.client.atomic():
                     await run()
             self.assertTrue(aborted.exception.decision.retryable)
         await execute(add(9))
-        self.assertEqual(self.lines(), [9])
+        self.assertEqual(self.lines(server), [9])
 
     async def test_sqlalchemy(self):
-        for driver in ("asyncpg", "psycopg_async"):
-            self.addAsyncCleanup((engine := engine_for(postgres, driver)).dispose)
-            self.client.name_database("bank", engine)
+        for server, driver in ((postgres, "asyncpg"), (postgres, "psycopg_async"), (mariadb, "asyncmy")):
+            self.addAsyncCleanup((engine := engine_for(server, driver)).dispose)
+            self.client.name_database(server.resource, engine)
 
             async def execute(sql, engine=engine):
                 async with engine.begin() as db:
                     await db.execute(text(sql))
 
-            async def work(engine=engine, execute=execute):
+            async def work(engine=engine, execute=execute, resource=server.resource):
                 await asyncio.gather(execute(add(1)), execute(add(2)))
                 async with AsyncSession(engine) as db:
                     db.add_all([Line(id=3), Line(id=4)])
                     await db.commit()
                     await db.execute(text(add(5)))
                 async with AsyncSession(engine) as db, self.client.atomic() as order:
-                    await order.enlist_database("bank", db)
+                    await order.enlist_database(resource, db)
                     db.add(Line(id=6))
 
-            await self.check(work, [1, 2, 3, 4, 6], execute)
+            await self.check(work, [1, 2, 3, 4, 6], execute, server)
             self.assertEqual(engine.pool.checkedout(), 0)
 
     async def test_asyncpg(self):
@@ -755,20 +756,24 @@ class Asyncio(Case, unittest.IsolatedAsyncioTestCase):
             self.assertEqual(self.lines(mariadb), [1])
 
     async def test_a_cancelled_request_frees_its_connection(self):
-        self.addAsyncCleanup((engine := engine_for(postgres, "asyncpg")).dispose)
-        self.client.name_database("bank", engine)
+        await self.cancel_request(postgres, "asyncpg", "SELECT pg_sleep(1)")
+        await self.cancel_request(mariadb, "asyncmy", "SELECT SLEEP(1)")
+
+    async def cancel_request(self, server, driver, slow):
+        self.addAsyncCleanup((engine := engine_for(server, driver)).dispose)
+        self.client.name_database(server.resource, engine)
 
         async def work():
             async with engine.begin() as db:
                 await db.execute(text(add(1)))
-                await db.execute(text("SELECT pg_sleep(1)"))
+                await db.execute(text(slow))
 
         _, with_grpc = await self.serve(work)
         with self.assertRaisesRegex(verdict.Aborted, "no reply"):
             async with self.client.atomic():
                 await asyncio.wait_for(with_grpc(), 0.5)
         await asyncio.to_thread(wait_for, "the pool is free", lambda: engine.pool.checkedout() == 0)
-        self.assertEqual(self.lines(), [])
+        self.assertEqual(self.lines(server), [])
 
 
 if __name__ == "__main__":

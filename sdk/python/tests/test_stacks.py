@@ -12,6 +12,7 @@ import sqlite3
 import unittest
 from unittest import mock
 
+import asyncmy
 import asyncpg
 import mysql.connector
 import psycopg
@@ -501,7 +502,8 @@ class Stacks(BranchTest):
                 app_label, db_table = "bank", "account"
 
         def cook(name, source, is_async):
-            names = {module.__name__: module for module in (asyncpg, contextlib, psycopg, psycopg2, pymysql)}
+            modules = (asyncmy, asyncpg, contextlib, psycopg, psycopg2, pymysql)
+            names = {module.__name__: module for module in modules}
             names.update(URL=self.postgres.url, LOGIN=self.mariadb.login, event=new_event(), send_receipt=receipt)
             names.update(Session=orm.Session, AsyncSession=AsyncSession, text=sqlalchemy.text, F=models.F)
             names.update(
@@ -520,10 +522,10 @@ class Stacks(BranchTest):
 
         receipt = mock.Mock()
         recipes = re.findall(r"## ([^\n]+)\n\n```python\n(.*?)```", (ROOT / "sdk/python/stacks.md").read_text(), re.S)
-        self.assertEqual(len(recipes), 8)
+        self.assertEqual(len(recipes), 9)
         for name, source in recipes:
             with self.subTest(name):
-                (server := self.mariadb if name == "PyMySQL" else self.postgres).reset()
+                (server := self.mariadb if name in ("PyMySQL", "asyncmy") else self.postgres).reset()
                 play(cook(name, source, "await" in source), "await" in source)
                 self.assertEqual(server.state(), (140, 2), "charged twice, and the event is applied once")
         self.assertEqual(receipt.call_count, 2)
