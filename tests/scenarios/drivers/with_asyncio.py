@@ -1,4 +1,4 @@
-"""The driver for `verdict.AsyncClient`, with asyncpg and, in the branch table, psycopg."""
+"""The driver for `verdict.AsyncClient`, with asyncpg, asyncmy and, in the branch table, psycopg."""
 
 import asyncio
 import contextlib
@@ -6,6 +6,7 @@ import json
 import sys
 import time
 import uuid
+from urllib.parse import urlsplit
 
 import asyncpg
 import verdict
@@ -28,8 +29,24 @@ async def cancel(db, branch):
 
 
 class Application:
+    def table_database(self, url):
+        return url
+
+    async def connect(self, url, stack):
+        if url.startswith("postgres"):
+            stack.push_async_callback((db := await asyncpg.connect(url)).close)
+            return db
+        import asyncmy
+
+        parts = urlsplit(url)
+        login = {"host": parts.hostname, "port": parts.port, "user": parts.username, "database": parts.path[1:]}
+        return await stack.enter_async_context(asyncmy.connect(**login))
+
+    async def execute(self, db, sql):
+        await (db if isinstance(db, asyncpg.Connection) else db.cursor()).execute(sql)
+
     async def serve(self, request):
-        table = verdict.AsyncBranchTable(request["database"], reserve, confirm, cancel)
+        table = verdict.AsyncBranchTable(self.table_database(request["database"]), reserve, confirm, cancel)
         self.participants = verdict.AsyncParticipants(client, {request["json"]: table, request["bytes"]: table})
         self.participants.attach()
         return {}
@@ -62,9 +79,9 @@ class Application:
     async def transfer(self, request):
         self.transaction = await client.begin_once(request["key"]) if "key" in request else client.transaction()
         for work in request["work"]:
-            db = await asyncpg.connect(work["url"])
+            db = await self.connect(work["url"], contextlib.AsyncExitStack())
             await self.transaction.enlist_database(work["resource"], db)
-            await db.execute(work["sql"])
+            await self.execute(db, work["sql"])
         return {"xid": self.transaction.xid}
 
     async def block(self, request):
@@ -78,10 +95,9 @@ class Application:
         async def attempt(transaction):
             await stack.aclose()
             for resource, url, isolation, sql in attempts.begin():
-                db = await asyncpg.connect(url)
-                stack.push_async_callback(db.close)
+                db = await self.connect(url, stack)
                 await transaction.enlist_database(resource, db, isolation=isolation)
-                await db.execute(sql)
+                await self.execute(db, sql)
             attempts.end()
 
         attempts = Attempts(request)
@@ -93,8 +109,7 @@ class Application:
         return attempts.describe()
 
 
-async def main():
-    application = Application()
+async def main(application):
     while line := await asyncio.to_thread(sys.stdin.readline):
         request = json.loads(line)
         try:
@@ -103,4 +118,5 @@ async def main():
             send(describe(error))
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main(Application()))

@@ -19,8 +19,11 @@ def reserve(_, branch):
 
 
 class Application:
+    def table_database(self, url):
+        return url
+
     def serve(self, request):
-        table = verdict.BranchTable(request["database"], reserve, lambda *_: None, undo_step)
+        table = verdict.BranchTable(self.table_database(request["database"]), reserve, lambda *_: None, undo_step)
         self.participants = verdict.Participants(client, {request["json"]: table, request["bytes"]: table})
         self.participants.attach()
         return {}
@@ -80,9 +83,13 @@ class Application:
         return attempts.describe()
 
 
-application = Application()
-for request in map(json.loads, sys.stdin):
-    try:
-        send(describe(getattr(application, request["do"])(request)))
-    except ERRORS as error:
-        send(describe(error))
+def main(application):
+    for request in map(json.loads, sys.stdin):
+        try:
+            send(describe(getattr(application, request["do"])(request)))
+        except ERRORS as error:
+            send(describe(error))
+
+
+if __name__ == "__main__":
+    main(Application())

@@ -39,8 +39,12 @@ class DjangoItem(models.Model):
 
 @functools.cache
 def engine_for(url, driver, level, init_command):
-    url = f"{'mysql' if driver == 'pymysql' else 'postgresql'}+{driver}:{url.partition(':')[2]}"
-    arguments = {"pymysql": {"ssl_disabled": True, "init_command": init_command}, "asyncpg": {"ssl": False}}
+    url = f"{'mysql' if driver in ('pymysql', 'asyncmy') else 'postgresql'}+{driver}:{url.partition(':')[2]}"
+    arguments = {
+        "pymysql": {"ssl_disabled": True, "init_command": init_command},
+        "asyncmy": {"init_command": init_command},
+        "asyncpg": {"ssl": False},
+    }
     create = create_async_engine if "async" in driver else sqlalchemy.create_engine
     return create(url, isolation_level=level, pool_size=1, connect_args=arguments.get(driver, {}))
 
@@ -53,7 +57,7 @@ class SqlAlchemyCore(Library):
         "read_only": ["engine options", "connection options"],
         "flags": ["guard"],
     }
-    postgres_drivers = ("psycopg", "psycopg2")
+    postgres_drivers, mysql_driver = ("psycopg", "psycopg2"), "pymysql"
     is_orm = False
 
     def execution_options(self, way):
@@ -61,7 +65,7 @@ class SqlAlchemyCore(Library):
         return options | ({"postgresql_readonly": True} if self.is_postgres and self.read_only_way == way else {})
 
     def open(self):
-        driver = self.postgres_drivers[self.variant % 2] if self.is_postgres else "pymysql"
+        driver = self.postgres_drivers[self.variant % 2] if self.is_postgres else self.mysql_driver
         init_command = "SET SESSION TRANSACTION READ ONLY" if self.read_only_way and not self.is_postgres else None
         engine = engine_for(self.url, driver, self.level if self.isolation_way == "engine" else None, init_command)
         if options := self.execution_options("engine options"):
@@ -154,6 +158,11 @@ class SqlAlchemyAsync(SqlAlchemyCore):
     def is_orm(self):
         """A connection has no hooks after the end."""
         return bool(self.variant & 2 or {"after_commit", "after_rollback"} & set(self.kinds))
+
+
+class SqlAlchemyAsyncmy(SqlAlchemyAsync):
+    abilities = SqlAlchemyAsync.abilities | {"databases": ["mariadb", "mysql"], "flags": ["unawaited_enlist"]}
+    mysql_driver = "asyncmy"
 
 
 class Django(Library):

@@ -4,6 +4,7 @@ import json
 import zlib
 from urllib.parse import urlsplit
 
+import asyncmy
 import asyncpg
 import psycopg
 import psycopg2
@@ -198,20 +199,55 @@ class PyMysql(Library):
         "flags": ["autocommit"],
     }
 
+    def connect(self):
+        return pymysql.connect(**mysql_login(self.url), autocommit=self.autocommit)
+
     def open(self):
-        self.db = pymysql.connect(**mysql_login(self.url), autocommit=self.autocommit)
+        self.db = yield self.connect()
         for way, scope in [("session", "SESSION"), ("next transaction", "")]:
             if characteristics := self.characteristics(way):
                 yield from self.sql(f"SET {scope} TRANSACTION {characteristics}")
 
     def transact(self, work):
         if self.autocommit:
-            self.db.begin()
-        return super().transact(work)
+            yield self.db.begin()
+        yield from super().transact(work)
 
     def close(self):
         if self.db.open:
             yield self.db.close()
+
+
+class Asyncmy(PyMysql):
+    abilities = PyMysql.abilities | {"steps": ["cancel", *STREAMS, *ENDS], "flags": ["autocommit", "unawaited_enlist"]}
+    is_async = True
+
+    def connect(self):
+        login = mysql_login(self.url)
+        del login["ssl_disabled"]
+        return asyncmy.connect(**login, autocommit=self.autocommit)
+
+    def sql(self, text):
+        def read(cursor):
+            yield cursor.execute(text)
+            return (yield cursor.fetchall())
+
+        return with_block(self.db.cursor(), read)
+
+    def streaming_cursor(self):
+        return self.db.cursor(asyncmy.cursors.SSCursor)
+
+    def end(self, name):
+        return self.db.ensure_closed() if name == "close" else super().end(name)
+
+    def hand_over(self):
+        # A cancelled statement closes the connection.
+        if "close" in self.kinds or "cancel" in self.kinds:
+            yield from self.close()
+            yield from self.open()
+
+    def close(self):
+        yield self.db.ensure_closed()
 
 
 class Asyncpg(Library):

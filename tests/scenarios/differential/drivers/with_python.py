@@ -10,8 +10,8 @@ import traceback
 
 import psycopg
 import verdict
-from python_frameworks import Django, SqlAlchemyAsync, SqlAlchemyCore, SqlAlchemyOrm
-from python_libraries import Asyncpg, Psycopg, Psycopg2, PsycopgAsync, PyMysql, connect_outside, fetch
+from python_frameworks import Django, SqlAlchemyAsync, SqlAlchemyAsyncmy, SqlAlchemyCore, SqlAlchemyOrm
+from python_libraries import Asyncmy, Asyncpg, Psycopg, Psycopg2, PsycopgAsync, PyMysql, connect_outside, fetch
 from verdict._rpc._calls import run, run_async, with_block
 
 STACKS = {
@@ -20,9 +20,11 @@ STACKS = {
     "psycopg2": Psycopg2,
     "asyncpg": Asyncpg,
     "pymysql": PyMysql,
+    "asyncmy": Asyncmy,
     "sqlalchemy-core": SqlAlchemyCore,
     "sqlalchemy-orm": SqlAlchemyOrm,
     "sqlalchemy-async": SqlAlchemyAsync,
+    "sqlalchemy-asyncmy": SqlAlchemyAsyncmy,
     "django": Django,
 }
 NODES = json.loads(sys.argv[1])["nodes"]
