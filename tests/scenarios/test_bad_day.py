@@ -26,7 +26,7 @@ from haproxy import HaProxy, Outside, listener
 from operated import FOUNDERS, Operated
 from proxy import Proxy
 from servers import Server, execute, free_ports, query, wait_for
-from test_scenarios import DRIVERS, ONLY_POSTGRES
+from test_scenarios import DRIVERS
 
 LOCK_SECONDS = 60 if os.environ.get("VERDICT_TEST_FULL") else 12
 CONNECTIONS, WRITERS = 8, 4
@@ -147,7 +147,7 @@ class BadDay(Operated):
     def mysqldump(self):
         """Its lock catches an application of each SDK between PREPARE and COMMIT."""
         proxy, reached, released = self.proxy_that_delays(b"XA COMMIT")
-        transfers = [self.begin_transfer(sdk, proxy) for sdk in DRIVERS if sdk not in ONLY_POSTGRES]
+        transfers = [self.begin_transfer(sdk, proxy) for sdk in DRIVERS]
         for driver, _ in transfers:
             driver.send(do="commit")
         self.assertTrue(all(reached.acquire(timeout=LIMIT) for _ in transfers))

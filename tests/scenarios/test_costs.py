@@ -16,7 +16,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from fixtures import Driver, Servers
 from servers import execute, start_pgbouncer
-from test_scenarios import DRIVERS, ONLY_POSTGRES
+from test_scenarios import DRIVERS
 
 FIGURES = (
     "commit: PostgreSQL's round trips",
@@ -27,8 +27,8 @@ FIGURES = (
 )
 BOUNDS = {
     "python": (2, 4, 2, 4, 6),
-    # Two branches in PostgreSQL, on new connections of asyncpg.
-    "asyncio": (14, 10, 0, 4, 6),
+    # On new connections of asyncpg and asyncmy.
+    "asyncio": (7, 5, 2, 4, 6),
     "typescript": (2, 4, 2, 3, 6),
     # With the reset of the session, which runs in the background.
     "rust": (3, 9, 2, 5, 16),
@@ -57,8 +57,8 @@ class Meter:
         return self.trips, len(COMMAND_COMPLETE.findall(self.replies))
 
 
-def begin_transfer(books, driver, name, second="shop", **urls):
-    resources = ["bank", "bank" if name in ONLY_POSTGRES else second]
+def begin_transfer(books, driver, second="shop", **urls):
+    resources = ["bank", second]
     work = [
         {
             "resource": each,
@@ -71,8 +71,8 @@ def begin_transfer(books, driver, name, second="shop", **urls):
     driver.ask(do="transfer", work=work)
 
 
-def measure_commit(books, driver, name):
-    begin_transfer(books, driver, name)
+def measure_commit(books, driver):
+    begin_transfer(books, driver)
     postgres, mariadb = Meter(books["bank"].proxy), Meter(books["shop"].proxy)
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
     return *postgres.read(), mariadb.trips
@@ -99,7 +99,7 @@ def check_parallel(books, driver, name):
                 met.append(both.wait())
         return True
 
-    begin_transfer(books, driver, name)
+    begin_transfer(books, driver)
     books["bank"].proxy.inspect = books["shop"].proxy.inspect = meet
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
     books["bank"].proxy.inspect = books["shop"].proxy.inspect = lambda _: True
@@ -120,7 +120,7 @@ def check_order_of_triggers(books, driver, name):
 
     books["bank"].proxy.inspect = delay_first
     execute(books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
-    begin_transfer(books, driver, name, second="bank")
+    begin_transfer(books, driver, second="bank")
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
     execute(books["bank"].url, "DROP TABLE receipt")
     assert order == [0, 1], (name, order)
@@ -130,7 +130,7 @@ def check_pgbouncer(books, driver, name, url):
     driver.ask(do="serve", database=url.removesuffix("bank") + name, json=f"{name}-json", bytes=f"{name}-bytes")
     postgres = Meter(books["bank"].proxy)
     for _ in range(7):
-        begin_transfer(books, driver, name, bank=url)
+        begin_transfer(books, driver, bank=url)
         reply = driver.ask(do="commit")
         assert reply["outcome"] == "COMMITTED", (name, reply)
         run_step(driver, name)

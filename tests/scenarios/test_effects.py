@@ -11,7 +11,6 @@ import json
 import subprocess
 import sys
 import traceback
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +22,7 @@ from databases import MariaDb
 from fixtures import Driver
 from proxy import Proxy
 from servers import BINARY, ROOT, Cluster, Server, execute, query, wait_for
-from test_scenarios import DRIVERS, ONLY_POSTGRES
+from test_scenarios import DRIVERS
 
 VECTORS = json.loads((ROOT / "sdk/vectors.json").read_text(encoding="utf-8"))
 # A row of `late` runs its statement at the commit.
@@ -134,9 +133,6 @@ class Check:
             assert self.notes("older", run) == self.notes("second", run) == [], text
         self.compare("older", "SET TRANSACTION READ WRITE; SAVEPOINT a; ROLLBACK TO a; " + note("'; COMMIT'"))
 
-    def mysql_resources(self) -> Iterator[str]:
-        return iter([] if self.name in ONLY_POSTGRES else self.shops)
-
     def expect_heuristic(self, reply: dict[str, Any], resource: str, run: int) -> None:
         assert (reply["end"], reply["attempts"]) == ("failed", 1) and "InnoDB" in reply["text"], (resource, reply)
         assert self.shops[resource].value(f"SELECT count(*) FROM plain WHERE run = {run}") == 1
@@ -144,12 +140,12 @@ class Check:
     def check_ignored_rollbacks(self) -> None:
         """By an error of the application, by a conflict in the work, and by one in the other branch's PREPARE."""
         conflict = "DO 'BEGIN RAISE serialization_failure; END'"
-        for resource, other in itertools.product(self.mysql_resources(), ("SELECT 1", conflict, late(conflict))):
+        for resource, other in itertools.product(self.shops, ("SELECT 1", conflict, late(conflict))):
             work = [self.work(resource, "INSERT INTO plain VALUES (RUN)", run := next(runs)), self.work("older", other)]
             self.expect_heuristic(self.retry(*work, throws=other == "SELECT 1"), resource, run)
 
     def check_tables_that_do_no_harm(self) -> None:
-        for resource in self.mysql_resources():
+        for resource in self.shops:
             other = self.work("older", note("1"))
             assert self.retry(self.work(resource, "INSERT INTO plain VALUES (0)"), other)["end"] == "committed"
             reads = "UPDATE account SET balance = (SELECT count(*) FROM plain) WHERE id = 1"
@@ -157,18 +153,17 @@ class Check:
 
     def check_a_temporary_table(self) -> None:
         """MySQL has none in a branch."""
-        if self.name not in ONLY_POSTGRES:
-            shop = self.shops["mariadb"]
-            shop.sql("ALTER TABLE plain ENGINE = InnoDB")
-            try:
-                work = self.work("mariadb", "CREATE TEMPORARY TABLE scratch ENGINE = MEMORY SELECT 1 AS n")
-                assert self.retry(work, self.work("older", note("1")), throws=True)["end"] == "own error"
-            finally:
-                shop.sql("ALTER TABLE plain ENGINE = Aria")
+        shop = self.shops["mariadb"]
+        shop.sql("ALTER TABLE plain ENGINE = InnoDB")
+        try:
+            work = self.work("mariadb", "CREATE TEMPORARY TABLE scratch ENGINE = MEMORY SELECT 1 AS n")
+            assert self.retry(work, self.work("older", note("1")), throws=True)["end"] == "own error"
+        finally:
+            shop.sql("ALTER TABLE plain ENGINE = Aria")
 
     def check_the_victim_of_a_deadlock(self) -> None:
         """The server has rolled back before the SDK does. It prefers a victim that has written less."""
-        for resource in self.mysql_resources():
+        for resource in self.shops:
             shop, run = self.shops[resource], next(runs)
             with shop.connect() as rival, ThreadPoolExecutor() as threads:
                 rival.begin()

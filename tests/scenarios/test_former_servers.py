@@ -16,7 +16,7 @@ import verdict
 from failovers import Failovers, only_in_full, wait_for
 from fixtures import Driver
 from operated import FOUNDERS
-from test_scenarios import DRIVERS, ONLY_POSTGRES, expect
+from test_scenarios import DRIVERS, expect
 
 
 class FormerServer(Failovers):
@@ -30,8 +30,7 @@ class FormerServer(Failovers):
 
     def test_each_sdk_has_its_lost_commit_listed_and_its_next_one_refused(self):
         self.begin()
-        names = [name for name in DRIVERS if self.kind is replicated.Postgres or name not in ONLY_POSTGRES]
-        drivers = {name: Driver(self.stack, DRIVERS[name], list(self.addresses.values())) for name in names}
+        drivers = {name: Driver(self.stack, DRIVERS[name], list(self.addresses.values())) for name in DRIVERS}
 
         def commit_each():
             xids = set()

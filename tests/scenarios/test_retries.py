@@ -14,7 +14,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from databases import MariaDb, Postgres
 from fixtures import Driver
 from servers import Cluster, wait_for
-from test_scenarios import DRIVERS, ONLY_POSTGRES, expect, passes
+from test_scenarios import DRIVERS, expect, passes
 
 SCENARIOS = tomllib.loads(Path(__file__).with_name("retries.toml").read_text(encoding="utf-8"))["scenario"]
 # The harness keeps this account locked.
@@ -49,7 +49,7 @@ FUNCTIONS = {
 
 def run(books, driver, name, scenario, account):
     scenario = scenario | scenario.get(name, {})
-    sides = [("bank" if name in ONLY_POSTGRES else "shop", account, 5), ("bank", account + 1, -5)]
+    sides = [("shop", account, 5), ("bank", account + 1, -5)]
     work = []
     for (resource, number, amount), side in zip(sides, ("credit", "debit"), strict=True):
         books[resource].sql(f"INSERT INTO account VALUES ({number}, 100)")

@@ -6,6 +6,7 @@ Usage: python test_scenarios.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
 import contextlib
 import itertools
 import json
+import os
 import re
 import signal
 import sys
@@ -32,10 +33,11 @@ DRIVERS = {
     "java": ["java", *SMALL_JVM, "-jar", HERE.parents[1] / "sdk/java/tests/scenario-driver/target/scenario-driver.jar"],
     "go": [HERE.parents[1] / "target/go/scenario"],
 }
+# The same SDKs with other libraries. They run only in a full run, or if they are named.
+VARIANTS = {name: [sys.executable, HERE / f"drivers/with_{name}.py"] for name in ("sessions", "async_sessions")}
+COMMANDS = DRIVERS | VARIANTS
 # These SDKs may prepare nothing after a first branch has refused.
-CHECKS_FIRST = {"python", "asyncio", "java"}
-# These SDKs support no library for MariaDB, so the second branch of their transfers is in PostgreSQL too.
-ONLY_POSTGRES = {"asyncio"}
+CHECKS_FIRST = {"python", "asyncio", "java", *VARIANTS}
 
 # Transfers wait for the cluster side by side, but only two at a time start a process and work.
 working = threading.Semaphore(2)
@@ -84,7 +86,7 @@ class Transfer:
     def __init__(self, servers, name, scenario):
         self.name, self.scenario, self.fault = name, scenario, scenario.get("fault", {})
         self.cluster = servers.single if self.fault.get("at") == "cluster" else servers.cluster
-        self.resources = {"debit": "bank", "credit": "bank" if name in ONLY_POSTGRES else "shop"}
+        self.resources = {"debit": "bank", "credit": "shop"}
         # Such an SDK has a prepared credit to roll back only if the debit comes last and fails in PREPARE itself.
         self.refuses_late = name in CHECKS_FIRST and scenario.get("debit_refuses") and self.fault
         if self.refuses_late:
@@ -131,7 +133,7 @@ class Transfer:
         scenario = self.scenario
         with contextlib.ExitStack() as stack, contextlib.ExitStack() as faults:
             with working:
-                self.begin(driver := Driver(stack, DRIVERS[self.name], self.cluster.nodes))
+                self.begin(driver := Driver(stack, COMMANDS[self.name], self.cluster.nodes))
                 fault = self.fault and faults.enter_context(self.losing())
                 driver.send(do="commit")
                 if fault:
@@ -165,18 +167,20 @@ def passes(name, scenario, run, *arguments):
 def run_all_requests(servers, name):
     with contextlib.ExitStack() as stack:
         with working:
-            driver = Driver(stack, DRIVERS[name], servers.cluster.nodes)
+            driver = Driver(stack, COMMANDS[name], servers.cluster.nodes)
             database = servers.books["bank"].url.removesuffix("bank") + name
+            if name == "async_sessions":
+                database = servers.books["shop"].url
             driver.ask(do="serve", database=database, json=f"{name}-json", bytes=f"{name}-bytes")
         return [passes(name, each, run_requests, driver, name, each) for each in SCENARIOS if "request" in each]
 
 
 def main(names):
     for name in names:
-        if name not in DRIVERS:
-            sys.exit(f"{name} is neither the binary nor one of the drivers {', '.join(DRIVERS)}\n\n{__doc__}")
-        if not DRIVERS[name][-1].exists():
-            sys.exit(f"the driver {DRIVERS[name][-1]} is missing: build it, or name the drivers to run")
+        if name not in COMMANDS:
+            sys.exit(f"{name} is neither the binary nor one of the drivers {', '.join(COMMANDS)}\n\n{__doc__}")
+        if not COMMANDS[name][-1].exists():
+            sys.exit(f"the driver {COMMANDS[name][-1]} is missing: build it, or name the drivers to run")
     transfers = [(name, each) for each in SCENARIOS if "request" not in each for name in names]
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(transfers) + len(names)) as pool:
         servers = Servers(stack, names, accounts=max(1, 2 * len(transfers)))
@@ -189,4 +193,4 @@ def main(names):
 
 if __name__ == "__main__":
     # The module `servers` has taken the path of the binary.
-    sys.exit(main(sys.argv[1:] or list(DRIVERS)))
+    sys.exit(main(sys.argv[1:] or list(COMMANDS if os.environ.get("VERDICT_TEST_FULL") == "1" else DRIVERS)))

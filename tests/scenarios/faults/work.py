@@ -13,7 +13,7 @@ import psycopg
 import pymysql
 from fixtures import LIMIT, Driver
 from servers import wait_for
-from test_scenarios import DRIVERS, ONLY_POSTGRES, expect
+from test_scenarios import DRIVERS, expect
 
 from .network import add_host
 
@@ -69,7 +69,7 @@ class Transfer:
     def __init__(self, stack, application, **options):
         self._stack, self.application, site = stack, application, application.site
         self.debit = Side(stack, site, "bank", 1, -5)
-        self.credit = Side(stack, site, "bank" if application.sdk in ONLY_POSTGRES else "shop", 2, 5)
+        self.credit = Side(stack, site, "shop", 2, 5)
         reply = application.ask(do="transfer", work=[self.debit.work, self.credit.work], **options)
         assert "xid" in reply, f"the transfer did not begin: {reply}"
         self.xid = uuid.UUID(reply["xid"])
