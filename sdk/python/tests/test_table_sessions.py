@@ -90,7 +90,8 @@ class WithPymysql(common.SqliteTable):
 
         seen = []
         sqlalchemy.event.listen(Session, "after_commit", lambda _: seen.append(self.balance()))
-        maker = self.maker(autoflush=False, **{"sync_session_class" if self.is_async else "class_": Session})
+        own_class = {"sync_session_class" if self.is_async else "class_": Session}
+        maker = self.maker(autoflush=False, autobegin=False, **own_class)
         table, one = self.table_with(pay, database=maker), common.branch()
         for call in (table.prepare, table.prepare, table.commit, table.commit):
             call(one)

@@ -111,6 +111,7 @@ class _Call:
             self._given_session = self._source.open_session(self._connection)
             self._session = getattr(self._given_session, "sync_session", self._given_session)
             import_module("sqlalchemy.event").listen(self._session, "after_begin", self._check_connection)
+            self._session.begin()
             self._session.connection(bind_arguments={"bind": self._connection})
             intercept_commit(self._connection, _refuse_commit, self._commit_guard)
         return self._given_session
