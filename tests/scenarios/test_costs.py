@@ -152,7 +152,7 @@ def main(names):
         for name in names:
             with contextlib.ExitStack() as own:
                 driver = Driver(own, DRIVERS[name], servers.cluster.nodes)
-                figures = least(measure_commit, servers.books, driver, name)
+                figures = least(measure_commit, servers.books, driver)
                 database = servers.books["bank"].proxied_url.removesuffix("bank") + name
                 serve = "measure" if name == "rust" else "serve"
                 driver.ask(do=serve, database=database, json=f"{name}-json", bytes=f"{name}-bytes")
