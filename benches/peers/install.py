@@ -75,7 +75,7 @@ def install_node_drivers() -> None:
 
 
 def install_python_drivers() -> None:
-    libraries = ["psycopg[binary]", "pymysql"]
+    libraries = ["psycopg[binary]", "pymysql", "asyncmy", "sqlalchemy[asyncio]"]
     version = f"{libraries} for {ROOT}"
     if not is_installed(PEERS / "python", version):
         with installing(PEERS / "python", version) as folder:

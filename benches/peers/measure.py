@@ -131,7 +131,8 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
     bank, shop = (delay_url(processes, url) if has_delay else url for url in (accounts.bank, accounts.shop))
     if load.is_verdict:
         databases = {"bank": bank, "shop": shop}
-        nodes = servers.Verdict(processes, verdict, databases=databases, has_delay=has_delay).addresses
+        streams = ("credits",) if load.work.endswith("-table") else ()
+        nodes = servers.Verdict(processes, verdict, streams, databases=databases, has_delay=has_delay).addresses
     options = ["--nodes", nodes, "--postgres", bank, "--mariadb", "" if load.work.endswith("-local") else shop]
     if load.system == UNNAMED and load.language != "java":
         options.append("--without-names")
@@ -148,7 +149,8 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
         case "go":
             return [install.PEERS / "transfers-go", *options]
         case "python":
-            return [install.PYTHON, install.HERE / "transfers.py", *options]
+            way = load.work.removeprefix("transfers-python").removeprefix("-")
+            return [install.PYTHON, install.HERE / "transfers.py", *options, f"--way={way}"]
         case _:
             unchecked = ["--without-rollback-check"] if load.system == UNCHECKED else []
             return [verdict.with_name("verdict-bench-transfers"), *options, *unchecked]

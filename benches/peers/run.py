@@ -39,6 +39,10 @@ TITLES = {
     "transfers-node": "transfers, Node, 16 clients",
     "transfers-python": "transfers, Python, 8 threads",
     "transfers-python-1": "transfers, Python, one thread",
+    "transfers-python-asyncio": "transfers, Python with asyncio, 8 tasks",
+    "transfers-python-async-sessions": "transfers, Python with AsyncSession, 8 tasks",
+    "transfers-python-session-table": "transfers to a branch table with a Session, Python, 8 threads",
+    "transfers-python-async-table": "transfers to a branch table with an AsyncSession, Python, 8 tasks",
     "transfers-names": "transfers with named branches, Rust, 64 clients",
     "transfers-go-names": "transfers with named branches, Go, 64 clients",
     "transfers-node-names": "transfers with named branches, Node, 16 clients",
@@ -75,6 +79,15 @@ PAIRS = [
     beside("transfers-node", "drivers alone", 16, 0.6),
     beside("transfers-python", "drivers alone", 8, 0.45),
     beside("transfers-python-1", "drivers alone", 1, 0.5),
+    *(
+        Pair(row, Load("Verdict", row, 8), Load("Verdict with PyMySQL", existing, 8), 0.9)
+        for row, existing in [
+            ("transfers-python-asyncio", "transfers-python"),
+            ("transfers-python-async-sessions", "transfers-python-sessions"),
+            ("transfers-python-session-table", "transfers-python-table"),
+            ("transfers-python-async-table", "transfers-python-table"),
+        ]
+    ),
     beside("transfers-names", UNNAMED, 64, 0.95),
     beside("transfers-go-names", UNNAMED, 64, 0.95),
     beside("transfers-node-names", UNNAMED, 16, 0.95),
