@@ -203,10 +203,13 @@ class Asyncmy(BranchTest, unittest.IsolatedAsyncioTestCase):
         self.assert_nothing_is_left()
 
     async def test_the_first_branch_creates_its_table_and_keeps_its_settings(self):
-        self.mariadb.sql("CREATE DATABASE fresh")
+        # This agent may not create the table.
+        for sql in ["CREATE DATABASE fresh", "CREATE USER agent", "GRANT SELECT, DELETE ON fresh.* TO agent"]:
+            self.mariadb.sql(sql)
         self.mariadb.sql("CREATE TABLE fresh.seen (n int)")
         db = await self.connect(database="fresh", autocommit=True)
-        with Node({"fresh": self.mariadb.url.replace("/shop", "/fresh")}, binary=BINARY) as node:
+        url = self.mariadb.url.replace("root", "agent").replace("/shop", "/fresh")
+        with Node({"fresh": url}, binary=BINARY) as node:
             await db.query("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             async with node.async_client() as client, client.atomic() as order, db.cursor() as cursor:
                 await order.enlist_database("fresh", db)
