@@ -28,7 +28,7 @@ FIGURES = (
 BOUNDS = {
     "python": (2, 4, 2, 4, 6),
     # On new connections of asyncpg and asyncmy.
-    "asyncio": (7, 5, 2, 4, 6),
+    "asyncio": (6, 5, 2, 4, 6),
     "typescript": (2, 4, 2, 3, 6),
     # With the reset of the session, which runs in the background.
     "rust": (3, 9, 2, 5, 16),
