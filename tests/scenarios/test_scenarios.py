@@ -33,15 +33,17 @@ DRIVERS = {
     "java": ["java", *SMALL_JVM, "-jar", HERE.parents[1] / "sdk/java/tests/scenario-driver/target/scenario-driver.jar"],
     "go": [HERE.parents[1] / "target/go/scenario"],
 }
-# The ways of Node to join without `enlist`. Only this file runs them, and all but the first only in a full run.
-NODE_WAYS = {
-    f"node_{way}": ["env", f"VERDICT_WAY={way}", *DRIVERS["typescript"]]
-    for way in ("nestjs", "pool", "knex", "drizzle", "typeorm", "sequelize", "prisma")
+NODE_WAYS = ("nestjs", "pool", "knex", "drizzle", "typeorm", "sequelize", "prisma")
+# The same SDKs with other libraries. Only this file runs them.
+VARIANTS = {
+    **{f"node_{way}": ["env", f"VERDICT_WAY={way}", *DRIVERS["typescript"]] for way in NODE_WAYS},
+    "sessions": [sys.executable, HERE / "drivers/with_sessions.py"],
+    "async_sessions": [sys.executable, HERE / "drivers/with_async_sessions.py"],
+    "quarkus": ["java", "-Dquarkus=true", *DRIVERS["java"][1:]],
 }
+COMMANDS = DRIVERS | VARIANTS
 # These SDKs may prepare nothing after a first branch has refused.
-CHECKS_FIRST = {"python", "asyncio", "java"}
-# These SDKs support no library for MariaDB, so the second branch of their transfers is in PostgreSQL too.
-ONLY_POSTGRES = {"asyncio"}
+CHECKS_FIRST = {"python", "asyncio", "sessions", "async_sessions", "java", "quarkus"}
 
 # Transfers wait for the cluster side by side, but only two at a time start a process and work.
 working = threading.Semaphore(2)
@@ -90,7 +92,7 @@ class Transfer:
     def __init__(self, servers, name, scenario):
         self.name, self.scenario, self.fault = name, scenario, scenario.get("fault", {})
         self.cluster = servers.single if self.fault.get("at") == "cluster" else servers.cluster
-        self.resources = {"debit": "bank", "credit": "bank" if name in ONLY_POSTGRES else "shop"}
+        self.resources = {"debit": "bank", "credit": "shop"}
         # Such an SDK has a prepared credit to roll back only if the debit comes last and fails in PREPARE itself.
         self.refuses_late = name in CHECKS_FIRST and scenario.get("debit_refuses") and self.fault
         if self.refuses_late:
@@ -137,7 +139,7 @@ class Transfer:
         scenario = self.scenario
         with contextlib.ExitStack() as stack, contextlib.ExitStack() as faults:
             with working:
-                self.begin(driver := Driver(stack, DRIVERS[self.name], self.cluster.nodes))
+                self.begin(driver := Driver(stack, COMMANDS[self.name], self.cluster.nodes))
                 fault = self.fault and faults.enter_context(self.losing())
                 driver.send(do="commit")
                 if fault:
@@ -171,18 +173,20 @@ def passes(name, scenario, run, *arguments):
 def run_all_requests(servers, name):
     with contextlib.ExitStack() as stack:
         with working:
-            driver = Driver(stack, DRIVERS[name], servers.cluster.nodes)
+            driver = Driver(stack, COMMANDS[name], servers.cluster.nodes)
             database = servers.books["bank"].url.removesuffix("bank") + name
+            if name == "async_sessions":
+                database = servers.books["shop"].url
             driver.ask(do="serve", database=database, json=f"{name}-json", bytes=f"{name}-bytes")
         return [passes(name, each, run_requests, driver, name, each) for each in SCENARIOS if "request" in each]
 
 
 def main(names):
     for name in names:
-        if name not in DRIVERS:
-            sys.exit(f"{name} is neither the binary nor one of the drivers {', '.join(DRIVERS)}\n\n{__doc__}")
-        if not DRIVERS[name][-1].exists():
-            sys.exit(f"the driver {DRIVERS[name][-1]} is missing: build it, or name the drivers to run")
+        if name not in COMMANDS:
+            sys.exit(f"{name} is neither the binary nor one of the drivers {', '.join(COMMANDS)}\n\n{__doc__}")
+        if not COMMANDS[name][-1].exists():
+            sys.exit(f"the driver {COMMANDS[name][-1]} is missing: build it, or name the drivers to run")
     transfers = [(name, each) for each in SCENARIOS if "request" not in each for name in names]
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(transfers) + len(names)) as pool:
         servers = Servers(stack, names, accounts=max(1, 2 * len(transfers)))
@@ -194,7 +198,6 @@ def main(names):
 
 
 if __name__ == "__main__":
-    usual = [*DRIVERS, *(NODE_WAYS if os.environ.get("VERDICT_TEST_FULL") == "1" else ["node_nestjs"])]
-    DRIVERS |= NODE_WAYS
     # The module `servers` has taken the path of the binary.
+    usual = list(COMMANDS) if os.environ.get("VERDICT_TEST_FULL") == "1" else [*DRIVERS, "node_nestjs"]
     sys.exit(main(sys.argv[1:] or usual))

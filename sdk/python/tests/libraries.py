@@ -2,6 +2,7 @@
 
 from urllib.parse import urlsplit
 
+import asyncmy
 import asyncpg
 import django.db
 import psycopg
@@ -23,7 +24,7 @@ class Library:
         self.db = yield self.connect()
 
     def close(self):
-        yield self.db.close()
+        yield self.db.ensure_closed() if isinstance(self.db, asyncmy.Connection) else self.db.close()
 
     def execute(self, sql):
         return (self.db if hasattr(self.db, "execute") else self.db.cursor()).execute(sql)
@@ -45,9 +46,10 @@ class Library:
 
 
 def engine_for(server, driver):
-    url = f"{'mysql' if driver == 'pymysql' else 'postgresql'}+{driver}:{server.url.partition(':')[2]}"
+    url = f"{'mysql' if server.kind == 'mariadb' else 'postgresql'}+{driver}:{server.url.partition(':')[2]}"
     options = {"ssl_disabled": True} if driver == "pymysql" else {}
-    return create_async_engine(url) if "async" in driver else sqlalchemy.create_engine(url, connect_args=options)
+    is_async = "async" in driver or driver == "aiomysql"
+    return create_async_engine(url) if is_async else sqlalchemy.create_engine(url, connect_args=options)
 
 
 class SqlAlchemy(Library):
@@ -92,6 +94,7 @@ def all_libraries(postgres, mariadb):
     django.setup()
     url, login = postgres.url, mariadb.login | {"ssl_disabled": True}
     drivers = [(postgres, name) for name in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
+    drivers += [(mariadb, name) for name in ("pymysql", "asyncmy")]
     return [
         Library("psycopg", postgres, lambda: psycopg.connect(url)),
         Library("psycopg, dicts", postgres, lambda: psycopg.connect(url, row_factory=psycopg.rows.dict_row)),
@@ -101,7 +104,8 @@ def all_libraries(postgres, mariadb):
         Library("asyncpg", postgres, lambda: asyncpg.connect(url), True),
         Library("PyMySQL", mariadb, lambda: pymysql.connect(**login)),
         Library("PyMySQL, dicts", mariadb, lambda: pymysql.connect(**login, cursorclass=pymysql.cursors.DictCursor)),
-        *[SqlAlchemy(kind, *driver) for kind in ("Core", "ORM") for driver in [*drivers, (mariadb, "pymysql")]],
+        Library("asyncmy", mariadb, lambda: asyncmy.connect(**mariadb.login), True),
+        *[SqlAlchemy(kind, *driver) for kind in ("Core", "ORM") for driver in drivers],
         SqlAlchemy("scoped", postgres, "psycopg"),
         Django(postgres, "default"),
         Django(mariadb, "shop"),

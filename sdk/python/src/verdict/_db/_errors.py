@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from ..types import Aborted, HeuristicOutcome, Refused, Unknown
 from ._drivers import error_code, error_number, libraries
 
-_DRIVERS = {"psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb", "mysql"}
+_DRIVERS = {"psycopg", "psycopg2", "asyncpg", "pymysql", "asyncmy", "MySQLdb", "mysql"}
 _LIBRARIES = {*_DRIVERS, "_mysql_connector", "sqlalchemy", "django", "verdict"}
 # Serialization failures, deadlocks within one database, lock timeouts and NOWAIT.
 CONFLICTS = ("40001", "40P01", "55P03", 1213, 1205, 1020, 3572)
@@ -25,6 +25,11 @@ _LOST_IN_DJANGO = "Cannot open a new connection in an atomic block."
 _BROKEN = ("TransactionManagementError", "PendingRollbackError")
 # Cleanup fails with these after the database has ended the transaction, and hides the first error.
 _CONSEQUENCES = ("25P02", 1305, 1399)
+
+
+def is_from_driver(error: BaseException) -> bool:
+    """The application's own errors may have numbers too."""
+    return bool(libraries(error) & _DRIVERS)
 
 
 def conflict_code(error: BaseException) -> str:
@@ -86,8 +91,7 @@ def _database_errors(error: BaseException) -> list[BaseException]:
 
 
 def _code(error: BaseException) -> int | str | None:
-    """None unless a driver has raised it: the application's own errors may have numbers too."""
-    return (error_number(error) or error_code(error)) if libraries(error) & _DRIVERS else None
+    return (error_number(error) or error_code(error)) if is_from_driver(error) else None
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
