@@ -19,6 +19,7 @@ import (
 	"verdict"
 	"verdict-tests/sqlc/bank"
 	"verdict-tests/sqlc/shop"
+	"verdict-tests/support"
 	"verdict/verdicttest"
 )
 
@@ -72,6 +73,26 @@ func TestGormJoins(t *testing.T) {
 		var all []account
 		check(orm.Order("id").Find(&all).Error)
 		equal(t, all, []account{{1, 115}, {2, 102}})
+	})
+}
+
+func TestTheIsolationLevelOfAServiceEndsWithItsBranch(t *testing.T) {
+	inEachDatabase(t, func(t *testing.T, b book) {
+		client := verdicttest.Start(t, map[string]string{"shop": b.url}).Client
+		b.SetMaxOpenConns(1)
+		resource, other := b.resource("shop"), support.OpenSQL(b.url)
+		defer other.Close()
+		check(inService(t, client, nil, func(ctx context.Context) error {
+			return client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
+				return second(must(resource.Enlist(ctx, tx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted})).Exec(move(1)))
+			})
+		}))
+		rival := must(other.Begin())
+		defer rival.Rollback()
+		must(rival.Exec(move(10)))
+		var seen int
+		check(b.QueryRow("SELECT balance FROM account WHERE id = 1").Scan(&seen))
+		equal(t, seen, 101)
 	})
 }
 

@@ -397,6 +397,22 @@ class Servers(Case):
         url = "mysql+mysqlconnector:" + mariadb.url.partition(":")[2]
         self.assert_joins(self.service("shop", url, {"ssl_disabled": True}), [1], mariadb)
 
+    def test_the_isolation_level_of_a_released_branch_ends_with_it(self):
+        db, rival = (self.enterContext(mariadb.connect()) for _ in range(2))
+
+        def handler():
+            with client.atomic() as work:
+                work.enlist_database("shop", db, isolation="READ UNCOMMITTED")
+                db.cursor().execute(add(1))
+
+        with client.atomic():
+            http.post(self.serve_flask(handler)).raise_for_status()
+        rival.begin()
+        rival.cursor().execute(add(2))
+        self.assertEqual(db.cursor().execute("SELECT id FROM line"), 1)
+        rival.rollback()
+        self.assertEqual(self.lines(mariadb), [1])
+
     def test_mysql_closes_a_connection_that_keeps_its_branch(self):
         self.addCleanup((mysql := MariaDb(product="mysql")).stop)
         mysql.sql("CREATE TABLE line (id int PRIMARY KEY)")

@@ -38,6 +38,8 @@ type mysqlBranch struct {
 	isReadOnly bool
 	// A named branch tries to write its row at the start.
 	isNamed, hasRow bool
+	// Whether it has begun with SET TRANSACTION.
+	hasModes bool
 	// Whether XA END has succeeded. It fails after a deadlock.
 	hasEnded bool
 	// Whether its rollback has left changes.
@@ -61,7 +63,8 @@ func (b *mysqlBranch) begin(ctx context.Context, modes string) (any, error) {
 			return nil, err
 		}
 	}
-	if modes != "" {
+	b.hasModes = modes != ""
+	if b.hasModes {
 		if _, err := b.Run(ctx, "SET TRANSACTION "+modes); err != nil {
 			return nil, err
 		}

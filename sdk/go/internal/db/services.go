@@ -58,6 +58,12 @@ func (b *Branch) CheckRelease(ctx context.Context) error {
 		return nil
 	}
 	hasLeft, err := mysql.hasLeftSession(ctx)
+	if hasLeft && mysql.hasModes {
+		// In MariaDB only the end of a transaction undoes SET TRANSACTION, so the pool's next user would inherit the level.
+		if _, failure := mysql.Run(ctx, "COMMIT"); failure != nil {
+			b.DropConnection()
+		}
+	}
 	if hasLeft {
 		b.Vote.Payload = []byte("0@" + mysql.location.Server)
 	} else {

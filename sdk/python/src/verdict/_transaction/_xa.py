@@ -290,6 +290,9 @@ class XaBranch(DatabaseBranch):
                 if (yield from self._driver.value("SELECT @@in_transaction")):
                     raise Refusal(_STILL_ATTACHED)
                 _releasing_servers.add(self._location[1])
+            # Only the end of a transaction undoes SET TRANSACTION, so the next user would inherit the level.
+            if self.setup.isolation:
+                yield from self._driver.control("COMMIT")
             self.holds_connection = False
 
     @property
