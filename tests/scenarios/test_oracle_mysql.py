@@ -19,7 +19,7 @@ MYSQL = {"VERDICT_TEST_NEWEST_SERVERS": "1"}
 @unittest.skipUnless(os.environ.get("VERDICT_TEST_FULL") == "1", "part of the full run")
 class OracleMysql(unittest.TestCase):
     def test_python(self):
-        for name in ("stores", "stacks", "events", "connections"):
+        for name in ("stores", "stacks", "events", "connections", "asyncmy", "table_sessions"):
             with self.subTest(name):
                 command = [sys.executable, ROOT / f"sdk/python/tests/test_{name}.py", BINARY]
                 subprocess.run(command, env=os.environ | MYSQL, check=True)
