@@ -83,6 +83,8 @@ class OneApplication(QuarkusCase):
                 "quarkus.datasource.jdbc.transaction-isolation-level": "repeatable-read",
                 "quarkus.datasource.jdbc.new-connection-sql": "SET lock_timeout = '41s'",
                 "quarkus.datasource.jdbc.additional-jdbc-properties.options": "-c work_mem=5MB",
+                "quarkus.datasource.jdbc.validate-on-borrow": "true",
+                "quarkus.datasource.jdbc.validation-query-sql": "SELECT 1",
                 "quarkus.datasource.mariadb.jdbc.new-connection-sql": "SET @greeting = 'hello'",
                 "quarkus.datasource.mariadb.jdbc.additional-jdbc-properties.sessionVariables": "wait_timeout=777",
                 "quarkus.datasource.mariadb.jdbc.max-size": "2",
@@ -131,6 +133,9 @@ class OneApplication(QuarkusCase):
             orders.sql(take(item)["sql"])
             self.assertFalse(slow.done())
         self.assert_aborted(slow.result(), self.tag, "timed out")
+        self.assert_aborted(self.app.begin({"sleep_ms": 3000}, write(self.tag), timeout_ms=1000), self.tag, "timed out")
+        is_in_use = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"
+        self.assertEqual((orders.sql(is_in_use), "dropped a connection" in self.app.log()), ([], True))
 
     def test_a_deadlock_across_two_databases_is_repeated(self):
         items = [take(orders.new_item()), take(mariadb.new_item()) | {"source": "mariadb"}]
@@ -161,6 +166,13 @@ class OneApplication(QuarkusCase):
         credit = write(self.tag) | {"source": "mariadb"}
         three_connections = credit, {"independent": [credit, {"independent": [credit]}]}
         self.assert_aborted(self.app.begin(*three_connections), self.tag, "with 2 in use")
+
+    def test_an_interceptor_resets_a_connection_after_its_transaction(self):
+        reply = self.app.begin({"sql": "SET app.tenant = 'first'"}, *transfer(self.tag))
+        self.assertEqual(reply.end, "committed", reply)
+        last = "SELECT query FROM pg_stat_activity WHERE datname = 'orders' AND pid != pg_backend_pid()"
+        self.assertIn(("RESET app.tenant",), orders.sql(last))
+        self.assertEqual(value(self.app, "SELECT concat('none', current_setting('app.tenant', true))"), "none")
 
     def test_a_data_source_without_transactions_commits_alone(self):
         self.app.begin(write(self.tag), write(self.tag) | {"source": "alone"}, {"fail": "no"})
@@ -264,7 +276,9 @@ class Starts(QuarkusCase):
         app = start(self.stack, {"verdict.test-mode": "true"}, nodes=["127.0.0.1:1"])
         self.assert_aborted(app.begin(*transfer(self.tag), {"fail": "no"}), self.tag)
         self.assertEqual(app.begin(*transfer(self.tag)).end, "committed")
-        self.assert_transfers(1)
+        mariadb.sql("DROP TABLE verdict_branches")
+        self.assertEqual(app.begin(*transfer(self.tag)).end, "committed")
+        self.assert_transfers(2)
 
 
 if __name__ == "__main__":

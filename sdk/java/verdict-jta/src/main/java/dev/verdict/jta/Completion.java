@@ -237,8 +237,10 @@ final class Completion {
 
     /** A host's threads are not counted. Its timer is the one that ends a transaction from outside. */
     private boolean mayWorkInAnotherThread() {
-        boolean isCurrent = manager.current() == transaction;
-        return manager.isHosted() ? !isCurrent : transaction.threads.get() > (isCurrent ? 1 : 0);
+        if (manager.isHosted()) {
+            return !branches.isEmpty() && manager.current() != transaction;
+        }
+        return transaction.threads.get() > (manager.current() == transaction ? 1 : 0);
     }
 
     private Commit.Result judgeRollback() {

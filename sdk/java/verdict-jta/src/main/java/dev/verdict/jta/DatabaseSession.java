@@ -55,6 +55,8 @@ final class DatabaseSession implements XAConnection, WatchedSession {
     volatile boolean isExposed;
     /** Whether it was taken for a local transaction within the thread's. */
     volatile boolean isLocal;
+    /** False while only the pool uses it, whose validation and interceptors run in the thread of any transaction. */
+    volatile boolean isLent;
     /** Of the branch's statements, in a called service. */
     volatile Effects effects = Effects.NONE;
     /** The flag of the connection. MySQL's driver would ask the server for it. */
@@ -347,6 +349,7 @@ final class DatabaseSession implements XAConnection, WatchedSession {
         }
         savedSettings.clear();
         isLocal = false;
+        isLent = false;
         mayHaveBegunInSql = false;
         isBranchFinished = false;
         return !isDisconnected;
@@ -431,7 +434,7 @@ final class DatabaseSession implements XAConnection, WatchedSession {
             problem = "the connection was closed by the transaction manager";
         } else if (earlyEnd != null) {
             problem = earlyEnd;
-        } else if (own == null && current != null && !isLocal) {
+        } else if (own == null && current != null && isLent && !isLocal) {
             problem = "the connection was taken before " + current + " began, and would commit by itself: take another";
         } else if (own != null && own != current && (current != null || own.threads.get() == 0)) {
             problem = "the connection belongs to " + own + ", which is suspended: take another";

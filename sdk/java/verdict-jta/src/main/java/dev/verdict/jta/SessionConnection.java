@@ -107,6 +107,8 @@ final class SessionConnection {
             return null;
         }
         if (key.equals(HandleSetup.CLEAR)) {
+            // The data source sends it with each connection that it hands out.
+            session.isLent = true;
             session.setup.clear();
             return null;
         }

@@ -254,7 +254,7 @@ public final class VerdictDataSource implements DataSource {
         }
 
         private DatabaseSession.ResourceFactory setUpMysql() throws SQLException {
-            BranchesTable table = new BranchesTable(resource, source);
+            BranchesTable table = new BranchesTable(resource, source, manager.isInTestMode);
             DatabaseSession.ResourceFactory resources =
                     (session, driver) -> new MysqlResource(resource, session, driver, table);
             manager.setups.runOrDefer(() -> {

@@ -335,6 +335,14 @@ public final class VerdictTransactionManager implements TransactionManager, User
         return begin(timeout);
     }
 
+    /** For a host whose own transaction cannot commit: returns one that has ended, and refuses all work. */
+    public Transaction beginRolledBack(String reason) throws SystemException {
+        JtaTransaction transaction = (JtaTransaction) beginHosted(defaultTimeout);
+        transaction.doom(reason, null);
+        transaction.rollback();
+        return transaction;
+    }
+
     private JtaTransaction begin(Duration wanted) throws SystemException {
         checkNotRecoveryOnly();
         Duration timeout = retrying.limit(wanted);

@@ -61,13 +61,22 @@ public final class NarayanaHost {
             if (outer.getTxLocalResource(OnlyResource.class) instanceof OnlyResource known) {
                 return known;
             }
+            // Work without a transaction would commit by itself. So if it is too late, it gets one that has ended.
+            if (outer.getStatus() != Status.STATUS_ACTIVE) {
+                String reason = outer.getStatus() == Status.STATUS_MARKED_ROLLBACK
+                        ? "the application, or a library after an error, marked it for rollback"
+                        : "it has timed out or ended";
+                OnlyResource ended = new OnlyResource(manager, manager.beginRolledBack(reason), null);
+                outer.putTxLocalResource(OnlyResource.class, ended);
+                return ended;
+            }
             Duration left = Duration.ofMillis(outer.getRemainingTimeoutMills()).minus(LEAD);
             Transaction inner = manager.beginHosted(left.isPositive() ? left : SHORTEST);
             return enlist(outer, new OnlyResource(manager, inner, null));
         }
     }
 
-    /** Work without a transaction would commit by itself. So if it is too late, the thread gets one that has ended. */
+    /** Narayana's transaction may time out at this moment. */
     private static OnlyResource enlist(TransactionImple outer, OnlyResource resource) throws SystemException {
         outer.putTxLocalResource(OnlyResource.class, resource);
         boolean isEnlisted;

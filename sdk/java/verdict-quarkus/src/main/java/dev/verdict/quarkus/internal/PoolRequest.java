@@ -15,6 +15,7 @@ import io.quarkus.narayana.jta.QuarkusTransaction;
 import io.quarkus.runtime.configuration.ConfigurationException;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.Collection;
 import javax.sql.DataSource;
 import javax.sql.XAConnection;
 import javax.sql.XADataSource;
@@ -87,10 +88,15 @@ public final class PoolRequest {
 
     /** Metrics, health checks and flushes go to the pool within. */
     private AgroalDataSource adapt(VerdictDataSource source) throws SQLException {
-        return Proxies.wrap(source.unwrap(AgroalDataSource.class), (method, arguments, call) ->
+        AgroalDataSource pool = source.unwrap(AgroalDataSource.class);
+        return Proxies.wrap(pool, (method, arguments, call) ->
                 switch (method.getName()) {
                     case "getConnection" -> arguments == null ? source.getConnection() : call.proceed();
                     case "getReadOnlyConnection" -> takeReadOnly(source);
+                    case "setPoolInterceptors" -> {
+                        pool.setPoolInterceptors(GuardedInterceptor.guard((Collection<?>) arguments[0]));
+                        yield null;
+                    }
                     case "getConfiguration" -> settings;
                     // The transaction manager closes it, after the last commit.
                     case "close" -> null;

@@ -20,11 +20,14 @@ public final class BranchesTable {
 
     private final String resource;
     private final XADataSource source;
+    private final boolean mayVanish;
     private final AtomicBoolean hasWarned = new AtomicBoolean();
     private volatile boolean isCreated;
     private volatile boolean mayUpdate;
 
-    public BranchesTable(String resource, XADataSource source) {
+    /** {@code mayVanish}: tests drop all tables, and without a cluster no agent creates this one again. */
+    public BranchesTable(String resource, XADataSource source, boolean mayVanish) {
+        this.mayVanish = mayVanish;
         this.resource = resource;
         this.source = source;
     }
@@ -52,7 +55,7 @@ public final class BranchesTable {
     }
 
     public void createIfMissing() throws SQLException {
-        if (!isCreated) {
+        if (!isCreated || mayVanish) {
             createIf(checks -> true);
         }
     }
