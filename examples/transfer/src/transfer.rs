@@ -3,10 +3,7 @@
 use thiserror::Error;
 use verdict_client::{CallError, Decision, Verdict};
 use verdict_participant::{
-    mysql::{
-        Mysql, MysqlError,
-        mysql_async::{self, prelude::Queryable as _},
-    },
+    mysql::{Mysql, MysqlError, mysql_async},
     postgres::{Postgres, PostgresError, tokio_postgres},
 };
 

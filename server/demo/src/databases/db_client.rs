@@ -5,7 +5,7 @@ use std::error::Error;
 
 use verdict_client::{Reason, ResourceName, Transaction, Verdict, with_causes};
 use verdict_participant::{
-    mysql::{self, Mysql, mysql_async::prelude::Queryable as _},
+    mysql::{self, Mysql},
     postgres::{self, Postgres},
 };
 
