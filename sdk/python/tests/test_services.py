@@ -363,8 +363,13 @@ class SqlAlchemy(Case):
         with engine.connect() as early:
             self.assert_refused(lambda: early.execute(text(add(1))), "taken outside")
         with orm.Session(engine) as db:
-            self.assert_refused(lambda: db.execute(text(add(1))), "uncommitted work")
-            self.assertRaisesRegex(RuntimeError, "has ended", db.commit)
+            late = []
+            self.assert_refused(
+                lambda: (late.append(contextvars.copy_context()), db.execute(text(add(1)))), "uncommitted work"
+            )
+            self.assertRaisesRegex(RuntimeError, "has ended", late[0].run, db.commit)
+            db.commit()
+            self.assertEqual(self.lines(), [])
 
     def test_work_after_the_reply_is_refused(self):
         engine, contexts = self.engine(), []

@@ -140,6 +140,7 @@ class Request(Scope):
             # It has recorded its error as the failure.
             with contextlib.suppress(Exception):
                 yield from self._with(part._calls, part._exit_steps(None))
+        yield from self.end(may_commit=self.failure is None)
         if self.failure is None:
             return Prepared(self.prepared, self.receipts)
         if must_abort and self._calls is not None:

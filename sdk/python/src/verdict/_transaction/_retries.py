@@ -25,6 +25,10 @@ _EARLIER_WORK = (
     "Commit it before `retrying`, or move it into the function, after `enlist_database`. "
     "With Django's ATOMIC_REQUESTS, mark the view with `non_atomic_requests`"
 )
+_EARLIER_CHANGES = (
+    "a session of {} had unflushed changes from before `retrying`. They are undone too, and another attempt might not "
+    "redo them. Commit them before `retrying`, or make them in the function"
+)
 _CLOSED = (
     "the next attempt could not enlist a closed connection ({}). Take a new one in each attempt, "
     "with an ExitStack around `retrying`. Django reconnects only outside of `atomic()`. "
@@ -102,6 +106,8 @@ class Retries:
             return f"the connection was lost during {type(hidden).__name__}: {describe(hidden)}"
         if adopted := _adopted(transaction):
             return _EARLIER_WORK.format(adopted)
+        if resource := transaction._scope.earlier_work:
+            return _EARLIER_CHANGES.format(resource)
         return "it has used all its `attempts`" if self._left < 1 else ""
 
 

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from .._adapters._session import DatabaseSession
 from .._core._context import Caller, TransactionContext
@@ -80,6 +80,12 @@ class Lease(DatabaseSession, ABC):
         """Ends the library's own transaction, which the application has left to `enlist_database`."""
 
 
+class Memory(Protocol):
+    """What a library holds of the transaction's work, such as the objects of its sessions."""
+
+    def undo(self) -> Steps[None]: ...
+
+
 class Scope(ABC):
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -102,6 +108,9 @@ class Scope(ABC):
         """For each named database that was used: what shares its connection."""
         self.closers: list[Callable[[], Steps[None]]] = []
         """They wait for running statements, and look for unfinished work."""
+        self.memory: Memory | None = None
+        self.earlier_work = ""
+        """After an abort: a named database in which it has also undone changes from before the transaction."""
         self._last_number = 0
 
     @property
@@ -188,6 +197,13 @@ class Scope(ABC):
         while self.closers:
             yield from self.closers.pop()()
         self.databases.clear()
+
+    def end(self, *, may_commit: bool) -> Steps[None]:
+        """The branches have given their connections back."""
+        if may_commit:
+            self.memory = None
+        elif self.memory is not None:
+            yield from self.memory.undo()
 
     def across(self, steps: Steps[T], *, of_async: bool, in_async: bool) -> Steps[T]:
         """Runs the steps of a blocking client within those for asyncio, or the other way around."""

@@ -274,6 +274,7 @@ class BaseTransaction:
         finally:
             self._hold.end()
             yield from self._detach(None if self._decision is None else bool(self._decision))
+            yield from self._scope.end(may_commit=bool(self._decision))
         if outcome:
             with in_scope(self._outer_scope if current_scope.get() is self._scope else current_scope.get()):
                 yield from self._run_commit_hooks()
@@ -417,6 +418,7 @@ class BaseTransaction:
         finally:
             self._hold.end()
             yield from self._detach(None if self._decision is None or self._decision else False)
+            yield from self._scope.end(may_commit=bool(self._decision))
 
     def _abort(self, reason: str) -> Steps[Decision]:
         """With the list of the services' branches, the cluster frees their locks at once."""

@@ -21,8 +21,9 @@ from ..._db._drivers import Driver
 from ..._rpc._calls import Calls, Steps, T, run, run_async
 from ..._transaction._databases import NO_COMMIT_HOOKS, branch_on
 from ..._transaction._scope import Failure, current_scope, in_scope, is_for_async
+from ._objects import Objects, resources
 from ._sharing import TAKEN_OUTSIDE, UNFINISHED, WAIT_SECONDS, SharedConnection
-from ._unflushed import resources, watch_sessions
+from ._unflushed import watch_sessions
 
 _INTERNALS = Internals(
     "sqlalchemy", "2.0 to 2.1", lambda engine: missing(engine.dialect, _set_connection_characteristics=2)
@@ -135,7 +136,7 @@ def _stand_in(connection: Any) -> _StandIn | None:
 
 def _record_session(session: Any, _transaction: Any, connection: Any) -> None:
     if (stand_in := _stand_in(connection)) is not None:
-        stand_in.session = session
+        stand_in.serve(session, connection.dialect)
 
 
 class _Shared(SharedConnection):
@@ -224,7 +225,9 @@ class _StandIn:
     """Takes the place of a pooled connection."""
 
     def __init__(self, shared: _Shared):
-        self.shared, self.session = shared, None
+        self.shared = shared
+        self.session: Any = None
+        self._dialect: Any = None
         self.successor: Any = None
         """A session may outlive the block in which it has read. It then goes on with another connection."""
         self.has_written = self._has_failed = self._lacks_savepoint = False
@@ -232,12 +235,22 @@ class _StandIn:
         self._later_writers: set[_StandIn] = set()
         """The others whose writes came after its savepoint, and are not undone."""
 
+    def serve(self, session: Any, dialect: Any) -> None:
+        self.session, self._dialect = session, dialect
+        Objects.of(self.shared.scope).record_connection(session, dialect, self)
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self.has_written or self._has_failed
+
     def _target(self) -> Any:
         shared = self.shared
         if self.successor is None and shared.scope.is_closed:
             if self.has_written:
                 shared.scope.require_open(f"uncommitted work in {shared.resource}")
             self.successor = shared.pool.connect()
+            if isinstance(self.successor, _StandIn) and self.session is not None:
+                self.successor.serve(self.session, self._dialect)
         if self.successor is None and not shared.is_valid():
             raise shared.scope.refuse(f"{shared.resource}: the connection was lost, and the branch with it")
         return self.successor or shared.pooled
@@ -351,7 +364,7 @@ class _StandIn:
     def _roll_back(self) -> None:
         """It raises nothing: the application may be handling an error that matters more."""
         shared = self.shared
-        if self._savepoint and (self.has_written or self._has_failed) and not shared.scope.is_closed:
+        if self._savepoint and self.is_unfinished and not shared.scope.is_closed:
             if self._later_writers:
                 shared.scope.refuse(_ENTANGLED.format(shared.resource))
             else:
