@@ -257,6 +257,13 @@ class SqlAlchemy(Case):
                 line.id = 7
         self.assertEqual(self.lines(), [7])
 
+    def test_the_objects_of_a_failed_request_do_not_commit_later(self):
+        with orm.Session(self.engine()) as db:
+            url = self.serve_flask(lambda: db.add(Line(id=1)))
+            self.assert_refused(lambda: http.post(url), "unflushed changes")
+            db.commit()
+        self.assertEqual(self.lines(), [])
+
     def test_the_threads_of_a_pool_join(self):
         engine, threads = self.engine(), self.enterContext(ThreadPoolExecutor(1))
 
