@@ -18,6 +18,7 @@ import verdict
 from branches import Account, BranchTest
 from libraries import engine_for
 from servers import wait_for
+from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncSession
 
 Call = Callable[[], Awaitable[Any]]
@@ -100,6 +101,26 @@ class Cancellation(BranchTest):
                     self.assertEqual((raised.exception.result, self.balances()[0]), ("paid", 100 - 5 * count))
                     self.assertTrue(self.client.get(raised.exception.xid).decision)
                     self.assertLess(runner.get_loop().turns, 1000, "the event loop has spun")
+
+    def test_a_later_exit_within_the_scope_of_anyio_does_not_hide_the_commit(self) -> None:
+        async def scenario() -> None:
+            loop, engine = asyncio.get_running_loop(), engine_for(self.postgres, "asyncpg")
+            try:
+                async with self.node.async_client() as client:
+                    with anyio.fail_after(60) as limit, anyio.CancelScope():
+                        async with AsyncSession(engine) as db, client.atomic() as order:
+                            await order.enlist_database("bank", db)
+                            (await db.get(Account, 1)).balance -= 5
+                            event.listen(db.sync_session, "after_commit", lambda _: expire(limit, loop))
+            finally:
+                await engine.dispose()
+
+        def expire(limit: anyio.CancelScope, loop: asyncio.AbstractEventLoop) -> None:
+            limit.deadline = loop.time()
+
+        with self.assertRaises(verdict.CancelledAfterCommit):
+            asyncio.run(scenario())
+        self.assertEqual(self.balances()[0], 95)
 
     def test_each_cancellation_tells_the_truth_and_frees_the_key(self) -> None:
         async def request(client: verdict.AsyncClient, db: AsyncSession, key: str) -> None:

@@ -13,6 +13,7 @@ from ._transaction import _awaiting
 from ._saga import _saga
 from ._adapters import _sessions
 from ._transaction import _transaction as steps
+from ._transaction._anyio import pass_commit_through_scopes
 from ._transaction._cancellation import Cancellation
 from ._services._pools._named import name_database
 from ._transaction._joined import JoinedTransaction, require_no_request, scope_to_join
@@ -266,6 +267,7 @@ class AsyncTransaction(steps.BaseTransaction):
             return task.result()
         failure = None if task.cancelled() else task.exception()
         if self._decision:
+            pass_commit_through_scopes()
             raise CancelledAfterCommit(self._hold.xid) from failure or cancelled
         if isinstance(failure, HeuristicOutcome):
             raise failure

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 from collections.abc import Iterator
 from typing import Any
+
+from ._anyio import shield_from_anyio
 
 
 class Cancellation:
@@ -42,13 +43,7 @@ class Cancellation:
             self.error = error
             if self._is_interruptible:
                 task.cancel()
-            with _shield_from_anyio():
+            with shield_from_anyio():
                 while not task.done():
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.wait([task])
-
-
-def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
-    """anyio cancels a task again in each turn of the event loop, until it has left the scope."""
-    anyio = sys.modules.get("anyio")
-    return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
