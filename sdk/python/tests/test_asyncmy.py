@@ -5,10 +5,12 @@ Usage: python test_asyncmy.py PATH_OF_THE_VERDICT_BINARY
 
 import asyncio
 import contextlib
+import itertools
 import unittest
 import warnings
 
 import aiomysql
+import anyio
 import asyncmy
 import mysql.connector.aio
 import verdict
@@ -161,6 +163,27 @@ class Asyncmy(BranchTest, unittest.IsolatedAsyncioTestCase):
             if balance == 97:
                 break
         self.assertEqual(outcomes, {"committed", "cancelled"})
+
+    async def test_a_cancellation_while_a_session_is_enlisted_frees_its_connection(self):
+        async def enlist(engine, with_anyio):
+            async with AsyncSession(engine) as db:
+                with anyio.CancelScope() as scope:
+                    async with self.client.atomic() as order:
+                        # With a connection in the pool, the first wait is that for the start of the branch.
+                        asyncio.get_running_loop().call_soon((scope if with_anyio else asyncio.current_task()).cancel)
+                        await order.enlist_database("shop", db)
+            return scope.cancelled_caught
+
+        for is_named, with_anyio in itertools.product((False, True), repeat=2):
+            with self.subTest(is_named=is_named, with_anyio=with_anyio), self.assertNoLogs("sqlalchemy", "WARNING"):
+                self.addAsyncCleanup((engine := engine_for(self.mariadb, "asyncmy")).dispose)
+                if is_named:
+                    self.client.name_database("shop", engine)
+                async with AsyncSession(engine) as db, self.branch(db):
+                    pass
+                await asyncio.wait([task := asyncio.create_task(enlist(engine, with_anyio))])
+                self.assertTrue(task.cancelled() or task.result())
+                self.assertEqual(engine.pool.checkedout(), 0)
 
     async def test_the_commit_waits_for_a_statement_of_another_task(self):
         db = await self.connect()

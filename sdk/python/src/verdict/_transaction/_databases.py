@@ -7,6 +7,7 @@ All branches of a transaction pass each step before any takes the next. None end
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import uuid
@@ -17,6 +18,7 @@ from typing import Any, TypeVar
 
 from .._rpc import _api
 from .._rpc._calls import Calls, Steps
+from ._anyio import shield_from_anyio
 from ._cancellation import Cancellation
 from ._database_check import find_mismatch
 from ._earlier_work import Setup
@@ -172,8 +174,12 @@ class DatabaseBranch(ABC):
             self._driver.enter_branch(self._session._patches)
             self._session.join(self)
             yield from self._begin(cluster, transaction._hold.xid)
-        except BaseException:
+        except BaseException as error:
             self._session.cancel_join()
+            # asyncmy has closed the connection. Unless the framework learns that, its rollback hides the cancellation.
+            if isinstance(error, asyncio.CancelledError) and self._driver.is_released():
+                with shield_from_anyio():
+                    yield from self._close()
             raise
 
     # The four methods of `EndHandler`.
