@@ -97,6 +97,32 @@ class WithPymysql(common.SqliteTable):
             call(one)
         self.assertEqual(seen, [95, 90])
 
+    def test_another_session_of_the_named_engine_may_only_read(self):
+        def read(other):
+            yield other.get(Account, 1)
+
+        def write(other):
+            yield from pay(other, None)
+
+        def with_helper(helper):
+            def function(db, _branch):
+                yield from with_block(self.maker().begin(), helper)
+                (yield db.get(Account, 2)).balance -= 1
+
+            return function
+
+        # No transaction begins, so the client calls no node.
+        client = (verdict.AsyncClient if self.is_async else verdict.Client)(["127.0.0.1:1"])
+        self.addCleanup(lambda: self.wait(client.close()))
+        client.name_database(self.server.resource, self.engine)
+        second = engine_for(self.server, self.driver)
+        self.addCleanup(lambda: self.wait(second.dispose()))
+        for engine in (self.engine, second):
+            with self.assertRaisesRegex(RuntimeError, "use the session that the function gets"):
+                self.table_with(with_helper(write), database=engine).prepare(common.branch())
+            self.table_with(with_helper(read), database=engine).prepare(common.branch())
+        self.assertEqual(self.server.sql("SELECT balance FROM account WHERE id < 3 ORDER BY id"), [(100,), (98,)])
+
     def test_a_refusal_undoes_flushed_work_and_a_failed_flush_refuses(self):
         def refuse(db, branch):
             yield from pay(db, branch)

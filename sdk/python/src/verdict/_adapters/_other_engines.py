@@ -28,10 +28,13 @@ def _refusal(connection: Any) -> ValueError:
     )
 
 
+def is_write(sql: str, context: Any) -> bool:
+    return bool(getattr(context, "is_crud", False) or _WRITE.match(sql))
+
+
 def refuse_write(connection: Any, _cursor: object, sql: str, _values: object, context: Any, _is_many: bool) -> None:
     """A listener of `before_cursor_execute`."""
-    is_write = getattr(context, "is_crud", False) or _WRITE.match(sql)
-    if is_write and not getattr(connection, ENLISTED, False):
+    if is_write(sql, context) and not getattr(connection, ENLISTED, False):
         raise _refusal(connection)
 
 

@@ -17,6 +17,7 @@ from .._db._drivers import Driver, Result, libraries, number_placeholders, type_
 from .._db._errors import is_lost_connection
 from .._db._patches import Patches
 from .._rpc._calls import Steps, run, run_async
+from .._services._pools._table_functions import OF_TABLE, in_table_function
 from .._transaction._scope import in_scope
 from ..contract import Branch, Refusal
 from ._mysql_store import MysqlRecords
@@ -187,6 +188,7 @@ class EngineStore:
         # A named engine would join the current transaction, and the record would not be durable at the answer.
         with in_scope(None):
             connection = self._source.engine.connect()
+        setattr(connection, OF_TABLE, True)
         try:
             statements = _Statements(connection)
             if statements.commits_at_once():
@@ -295,7 +297,8 @@ def _run_function(
 ) -> Steps[Any]:
     """`spawn` runs a method that blocks."""
     session = yield spawn(call.session)
-    answer = yield function(session, branch)
+    with in_table_function(call.statements.connection):
+        answer = yield function(session, branch)
     yield spawn(call.end_function)
     return answer
 

@@ -23,6 +23,7 @@ from ..._transaction._databases import NO_COMMIT_HOOKS, branch_on
 from ..._transaction._scope import Failure, current_scope, in_scope, is_for_async
 from ._objects import Objects, resources
 from ._sharing import TAKEN_OUTSIDE, UNFINISHED, WAIT_SECONDS, SharedConnection
+from ._table_functions import refuse_write_beside_table
 from ._unflushed import watch_sessions
 
 _INTERNALS = Internals(
@@ -112,7 +113,12 @@ def _guard_dialect(resource: str, engine: Any) -> None:
 
     def refuse_stray_write(_cursor: Any, sql: str, *more: Any) -> None:
         scope, context = current_scope.get(), more[-1]
-        if scope is None or context is None or _only_reads(sql):
+        if context is None:
+            return
+        if scope is None:
+            refuse_write_beside_table(resource, sql, context)
+            return
+        if _only_reads(sql):
             return
         connection = context.root_connection
         if (stand_in := _stand_in(connection)) is not None:
