@@ -237,5 +237,30 @@ class Aborts(Case):
         self.for_each(scenario, expire_on_commit=False)
 
 
+class Streams(Case):
+    def test_a_stream_has_all_rows_although_another_session_writes(self):
+        def scenario(stack, db):
+            def work():
+                query = sqlalchemy.select(Item.id).execution_options(yield_per=1)
+                stream = yield (db.stream if stack.is_async else db.execute)(query)
+                while row := (yield stream.fetchone()):
+                    mark = sqlalchemy.update(Item).where(Item.id == row.id).values(n=1)
+                    yield from with_block(stack.sessions.begin(), lambda other, mark=mark: step(other.execute, mark))
+
+            yield from stack.atomic(work)
+            self.assertEqual(stack.items(), {1: 1, 2: 1, 3: 1})
+
+        self.for_each(scenario)
+
+    def test_the_commit_does_not_cut_a_stream_of_pymysql_short(self):
+        stack = Stack(mariadb, "pymysql")
+        self.addCleanup(stack.engine.dispose)
+        with stack.client, stack.client.atomic():
+            cursor = stack.engine.raw_connection().cursor(stack.engine.dialect.dbapi.cursors.SSCursor)
+            cursor.execute("SELECT id FROM item ORDER BY id")
+            self.assertEqual(cursor.fetchone(), (1,))
+        self.assertEqual(list(cursor), [(2,), (3,)])
+
+
 if __name__ == "__main__":
     unittest.main()

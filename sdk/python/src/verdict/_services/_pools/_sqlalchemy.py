@@ -23,6 +23,7 @@ from ..._transaction._databases import NO_COMMIT_HOOKS, branch_on
 from ..._transaction._scope import Failure, current_scope, in_scope, is_for_async
 from ._objects import Objects, resources
 from ._sharing import TAKEN_OUTSIDE, UNFINISHED, WAIT_SECONDS, SharedConnection
+from ._streams import Stream, is_unbuffered
 from ._table_functions import refuse_write_beside_table
 from ._unflushed import watch_sessions
 
@@ -147,7 +148,9 @@ def _record_session(session: Any, _transaction: Any, connection: Any) -> None:
 
 class _Shared(SharedConnection):
     pooled: Any = None
-    has_autocommit = False
+    has_autocommit = is_mysql = False
+    stream: Stream | None = None
+    """The one whose unread rows are on the connection."""
 
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
@@ -169,7 +172,13 @@ class _Shared(SharedConnection):
         finally:
             self.lock.release()
 
+    def make_room(self) -> None:
+        """Call it before each statement."""
+        if self.stream is not None:
+            self.stream.free_connection()
+
     def send(self, sql: str) -> None:
+        self.make_room()
         with contextlib.closing(self.pooled.cursor()) as cursor:
             cursor.execute(sql)
 
@@ -188,6 +197,7 @@ class _Shared(SharedConnection):
             driver, connection = driver_for(self.pooled.driver_connection), self.pooled.dbapi_connection
             if not driver.can_prepare:
                 raise TypeError(f"{self.resource}: the engine's driver cannot prepare a transaction")
+            self.is_mysql = driver.dialect == "mysql"
             has_method = hasattr(connection, "get_autocommit")
             self.has_autocommit = connection.get_autocommit() if has_method else connection.autocommit is True
             # With asyncpg, SQLAlchemy sends BEGIN before the first statement of its own. SHOW takes no snapshot.
@@ -204,7 +214,11 @@ class _Shared(SharedConnection):
     def _end_work(self) -> Steps[None]:
         if any(each.has_written for each in self.open):
             self.scope.fail(Failure(UNFINISHED.format(self.resource)))
-        yield from ()
+        if self.stream is not None:
+            try:
+                yield self.call(self.make_room)
+            except Exception as error:
+                self.scope.fail_with(error)
 
     def end_adopted(self, given: Any, *, keep: bool) -> Steps[None]:
         try:
@@ -320,6 +334,7 @@ class _StandIn:
 
     def _begin_statement(self, sql: object) -> None:
         shared = self.shared
+        shared.make_room()
         if self._later_writers and not self.has_written:
             self._forget()
         if self._later_writers and str(sql).startswith("ROLLBACK TO"):
@@ -402,27 +417,44 @@ class _StandIn:
 
 
 class _Cursor:
+    _stand_in: _StandIn
+    _stream: Stream | None
+
     def __init__(self, cursor: Any, stand_in: _StandIn):
-        vars(self).update(_cursor=cursor, _stand_in=stand_in)
+        vars(self).update(_cursor=cursor, _stand_in=stand_in, _stream=None)
 
     def __getattr__(self, name: str) -> Any:
+        if self._stream is not None and name in Stream.METHODS:
+            return getattr(self._stream, name)
         found = getattr(self._cursor, name)
         if name not in _OTHER_SENDERS:
             return found
-        return lambda *arguments, **options: self._stand_in.run_statement(None, partial(found, *arguments, **options))
+        return lambda *arguments, **options: self._run(None, partial(found, *arguments, **options))
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._cursor, name, value)
 
     def __iter__(self) -> Any:
-        return iter(self._cursor)
+        return iter(self._stream or self._cursor)
 
     def __enter__(self) -> _Cursor:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._cursor.close()
+        self.close()
 
     def execute(self, sql: object, *arguments: Any, **options: Any) -> Any:
-        result = self._stand_in.run_statement(sql, partial(self._cursor.execute, sql, *arguments, **options))
+        result = self._run(sql, partial(self._cursor.execute, sql, *arguments, **options))
         return self if result is self._cursor else result
+
+    def _run(self, sql: object, send: Callable[[], T]) -> T:
+        shared, cursor = self._stand_in.shared, self._cursor
+
+        def send_and_record_stream() -> T:
+            result = send()
+            if shared.is_mysql and is_unbuffered(cursor):
+                shared.stream = Stream(cursor, shared) if cursor.description else None
+                vars(self)["_stream"] = shared.stream
+            return result
+
+        return self._stand_in.run_statement(sql, send_and_record_stream)
