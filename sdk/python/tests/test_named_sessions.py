@@ -59,10 +59,11 @@ def setUpModule():
 class Stack:
     """A named engine with its client. The table `item` begins with the rows 1, 2 and 3."""
 
-    def __init__(self, server, driver):
+    def __init__(self, server, driver, is_named=True):
         self.server, self.is_async, self.engine = server, "async" in driver, engine_for(server, driver)
         self.client = node.async_client() if self.is_async else node.client()
-        self.client.name_database(server.resource, self.engine)
+        if is_named:
+            self.client.name_database(server.resource, self.engine)
         self.sessions = (async_sessionmaker if self.is_async else orm.sessionmaker)(self.engine)
         for sql in ("DELETE FROM part", "DELETE FROM item", "INSERT INTO item VALUES (1, 0), (2, 0), (3, 0)"):
             server.sql(sql)
@@ -97,7 +98,7 @@ def step(function, *arguments):
 
 
 class Case(unittest.TestCase):
-    def for_each(self, scenario, **options):
+    def for_each(self, scenario, *, is_named=True, **options):
         """Runs `scenario(stack, session)` with blocking drivers and with those for asyncio."""
 
         def connected(stack):
@@ -109,7 +110,7 @@ class Case(unittest.TestCase):
 
         for server, driver in (postgres, "psycopg"), (postgres, "asyncpg"), (mariadb, "pymysql"), (mariadb, "asyncmy"):
             with self.subTest(driver, **options):
-                stack = Stack(server, driver)
+                stack = Stack(server, driver, is_named)
                 play(connected(stack), stack.is_async)
 
 
@@ -149,6 +150,22 @@ class Retries(Case):
             self.assertEqual(stack.items(), {1: 7, 2: 0, 3: 0, 4: 4})
 
         self.for_each(scenario)
+
+    def test_a_session_that_an_inner_block_enlists_needs_no_named_engine(self):
+        def scenario(stack, db):
+            new, changed, deleted = Item(id=4, n=4), (yield db.get(Item, 1)), (yield db.get(Item, 2))
+            yield db.commit()
+
+            def work(order):
+                yield order.enlist_database(stack.server.resource, db)
+                db.add(new)
+                changed.n = 7
+                yield db.delete(deleted)
+
+            yield stack.twice(lambda: with_block(stack.client.atomic(), work))
+            self.assertEqual(stack.items(), {1: 7, 3: 0, 4: 4})
+
+        self.for_each(scenario, is_named=False, expire_on_commit=False)
 
     def test_a_conflict_in_the_session_itself_is_repeated(self):
         def scenario(stack, db):

@@ -105,6 +105,10 @@ class DatabaseSession:
         """Closes a connection that must not be used again."""
         yield from self.driver.close()
 
+    def plan_undo(self) -> Callable[[], None] | None:
+        """The connection leaves before the outcome. After an abort, the result restores what the framework holds."""
+        return None
+
     def leave(self, committed: bool | None) -> Steps[None]:
         """The connection is no longer in the branch. None: the outcome is unknown."""
         self.cancel_join()

@@ -26,6 +26,7 @@ from ._other_engines import ENLISTED, describe_engines, refuse_unseen_writes, re
 from ._psycopg2 import Psycopg2
 from ._routing import find_writer, route_to_branch
 from ._session import HANDLER_ENDED, DatabaseSession
+from ._snapshots import plan_undo
 
 _ROLLED_BACK = f"the session's branch was rolled back, so leave the transaction's block first: {MUST_NOT_END}"
 
@@ -36,7 +37,9 @@ def _probe_connection(connection: Any) -> Iterator[str]:
 
 def _probe_session(session: Any) -> Iterator[str]:
     yield from missing(session, _is_clean=0)
-    yield from missing(root := session.get_transaction(), "_state", _restore_snapshot=0)
+    yield from missing(
+        root := session.get_transaction(), "_state", "_new", "_dirty", "_deleted", "_key_switches", _restore_snapshot=0
+    )
     yield from missing(import_module("sqlalchemy.orm.session").SessionTransactionState, "PREPARED")
     if not all(isinstance(entry, tuple) and len(entry) == 4 for entry in root._connections.values()):
         yield "_connections"
@@ -344,6 +347,9 @@ class SqlAlchemySession(DatabaseSession):
 
     def discard(self) -> Steps[None]:
         yield self._call(self._connection.invalidate)
+
+    def plan_undo(self) -> Callable[[], None] | None:
+        return None if self._session is None else plan_undo(self._session)
 
     def leave(self, committed: bool | None) -> Steps[None]:
         self.cancel_join()

@@ -119,6 +119,7 @@ class JoinedTransaction(BaseTransaction):
         if self._scope.failure:
             return (yield from self._rollback_steps(""))
         self._is_commit_sent = True
+        self._scope.undoers += filter(None, [each._session.plan_undo() for each in self._databases])
         yield from self._detach(True)
         for database in self._databases:
             # A session of SQLAlchemy ends its own record of the transaction. It has no hooks.

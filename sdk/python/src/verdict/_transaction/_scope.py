@@ -109,6 +109,8 @@ class Scope(ABC):
         self.closers: list[Callable[[], Steps[None]]] = []
         """They wait for running statements, and look for unfinished work."""
         self.memory: Memory | None = None
+        self.undoers: list[Callable[[], None]] = []
+        """They restore the sessions that inner blocks have given back before the outcome."""
         self.earlier_work = ""
         """After an abort: a named database in which it has also undone changes from before the transaction."""
         self._last_number = 0
@@ -200,10 +202,14 @@ class Scope(ABC):
 
     def end(self, *, may_commit: bool) -> Steps[None]:
         """The branches have given their connections back."""
+        undoers, self.undoers = self.undoers, []
         if may_commit:
             self.memory = None
-        elif self.memory is not None:
+            return
+        if self.memory is not None:
             yield from self.memory.undo()
+        for undo in reversed(undoers):
+            undo()
 
     def across(self, steps: Steps[T], *, of_async: bool, in_async: bool) -> Steps[T]:
         """Runs the steps of a blocking client within those for asyncio, or the other way around."""

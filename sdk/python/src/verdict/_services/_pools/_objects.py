@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any, Protocol
 
+from ..._adapters._snapshots import Snapshot, expire, expire_flushed, is_unflushed, restore_all
 from ..._core._logs import log
 from ..._rpc._calls import Steps
 from ..._transaction._scope import Scope
-from ._snapshots import Snapshot, expire, is_unflushed
 
 resources: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 """By the dialect of a named engine."""
@@ -74,7 +74,7 @@ class Objects:
         for state in states:
             is_first_write = state.key is None or state not in self._written
             if is_first_write and self._take_over(session, state):
-                self._written[state] = Snapshot.take(session, state)
+                self._written[state] = Snapshot.take(session, state, state.key)
 
     def _take_over(self, session: Any, state: Any) -> bool:
         """Returns False for an object of an engine that is not named, which does not follow the outcome."""
@@ -101,12 +101,10 @@ class Objects:
             if not session.is_active or any(each.is_unfinished for each in use.borrowers):
                 yield from self._roll_back(session, use)
         self._drop_unflushed()
-        self._restore_written()
-        # Any object may have got its values from the aborted work. A change from before the transaction stays.
+        restore_all(dict(self._written))
         for session, use in list(self._uses.items()):
-            for state in session.identity_map.all_states() if use.borrowers else ():
-                if not is_unflushed(state):
-                    expire(state)
+            if use.borrowers:
+                expire_flushed(session)
         self._scope.earlier_work = self._scope.earlier_work or self._earlier_work
         self._changed.clear()
         self._written.clear()
@@ -135,8 +133,3 @@ class Objects:
             else:
                 session._deleted.pop(state, None)
                 expire(state)
-
-    def _restore_written(self) -> None:
-        # A new object may have the key of a deleted one, so it leaves the session first.
-        for state, snapshot in sorted(self._written.items(), key=lambda each: each[1].key is not None):
-            snapshot.restore(state)

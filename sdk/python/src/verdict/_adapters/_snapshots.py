@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
@@ -23,6 +24,34 @@ def expire(state: Any) -> None:
     state._expire(state.dict, set() if session is None else session.identity_map._modified)
 
 
+def expire_flushed(session: Any) -> None:
+    """Any object may have got its values from aborted work. A change that the work has not touched stays."""
+    for state in session.identity_map.all_states():
+        if not is_unflushed(state):
+            expire(state)
+
+
+def restore_all(snapshots: dict[Any, Snapshot]) -> None:
+    # A new object may have the key of a deleted one, so it leaves the session first.
+    for state, snapshot in sorted(snapshots.items(), key=lambda each: each[1].key is not None):
+        snapshot.restore(state)
+
+
+def plan_undo(session: Any) -> Callable[[], None]:
+    """For a session that has flushed, and is about to commit. The result does what its rollback would do now."""
+    root = session.get_transaction()
+    keys = {state: state.key for state in (*root._dirty, *root._deleted)}
+    keys |= {state: first for state, (first, _) in root._key_switches.items()}
+    keys |= dict.fromkeys(root._new)
+    snapshots = {state: Snapshot.take(session, state, key) for state, key in keys.items()}
+
+    def undo() -> None:
+        restore_all(snapshots)
+        expire_flushed(session)
+
+    return undo
+
+
 @dataclass(frozen=True)
 class Snapshot:
     key: Any
@@ -34,9 +63,9 @@ class Snapshot:
     """A session gets another one when it closes."""
 
     @classmethod
-    def take(cls, session: Any, state: Any) -> Snapshot:
-        values = _loaded_values(state) if state.key is None else {}
-        return cls(state.key, values, weakref.ref(session), weakref.ref(session.identity_map))
+    def take(cls, session: Any, state: Any, key: Any) -> Snapshot:
+        values = _loaded_values(state) if key is None else {}
+        return cls(key, values, weakref.ref(session), weakref.ref(session.identity_map))
 
     def restore(self, state: Any) -> None:
         instance = state.obj()
