@@ -257,6 +257,13 @@ class SqlAlchemy(Case):
                 line.id = 7
         self.assertEqual(self.lines(), [7])
 
+    def test_the_objects_of_a_failed_request_do_not_commit_later(self):
+        with orm.Session(self.engine()) as db:
+            url = self.serve_flask(lambda: db.add(Line(id=1)))
+            self.assert_refused(lambda: http.post(url), "unflushed changes")
+            db.commit()
+        self.assertEqual(self.lines(), [])
+
     def test_the_threads_of_a_pool_join(self):
         engine, threads = self.engine(), self.enterContext(ThreadPoolExecutor(1))
 
@@ -363,8 +370,13 @@ class SqlAlchemy(Case):
         with engine.connect() as early:
             self.assert_refused(lambda: early.execute(text(add(1))), "taken outside")
         with orm.Session(engine) as db:
-            self.assert_refused(lambda: db.execute(text(add(1))), "uncommitted work")
-            self.assertRaisesRegex(RuntimeError, "has ended", db.commit)
+            late = []
+            self.assert_refused(
+                lambda: (late.append(contextvars.copy_context()), db.execute(text(add(1)))), "uncommitted work"
+            )
+            self.assertRaisesRegex(RuntimeError, "has ended", late[0].run, db.commit)
+            db.commit()
+            self.assertEqual(self.lines(), [])
 
     def test_work_after_the_reply_is_refused(self):
         engine, contexts = self.engine(), []

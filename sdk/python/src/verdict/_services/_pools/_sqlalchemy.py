@@ -21,8 +21,11 @@ from ..._db._drivers import Driver
 from ..._rpc._calls import Calls, Steps, T, run, run_async
 from ..._transaction._databases import NO_COMMIT_HOOKS, branch_on
 from ..._transaction._scope import Failure, current_scope, in_scope, is_for_async
+from ._objects import Objects, resources
 from ._sharing import TAKEN_OUTSIDE, UNFINISHED, WAIT_SECONDS, SharedConnection
-from ._unflushed import resources, watch_sessions
+from ._streams import Stream, is_unbuffered
+from ._table_functions import refuse_write_beside_table
+from ._unflushed import watch_sessions
 
 _INTERNALS = Internals(
     "sqlalchemy", "2.0 to 2.1", lambda engine: missing(engine.dialect, _set_connection_characteristics=2)
@@ -111,7 +114,12 @@ def _guard_dialect(resource: str, engine: Any) -> None:
 
     def refuse_stray_write(_cursor: Any, sql: str, *more: Any) -> None:
         scope, context = current_scope.get(), more[-1]
-        if scope is None or context is None or _only_reads(sql):
+        if context is None:
+            return
+        if scope is None:
+            refuse_write_beside_table(resource, sql, context)
+            return
+        if _only_reads(sql):
             return
         connection = context.root_connection
         if (stand_in := _stand_in(connection)) is not None:
@@ -135,12 +143,14 @@ def _stand_in(connection: Any) -> _StandIn | None:
 
 def _record_session(session: Any, _transaction: Any, connection: Any) -> None:
     if (stand_in := _stand_in(connection)) is not None:
-        stand_in.session = session
+        stand_in.serve(session, connection.dialect)
 
 
 class _Shared(SharedConnection):
     pooled: Any = None
-    has_autocommit = False
+    has_autocommit = is_mysql = False
+    stream: Stream | None = None
+    """The one whose unread rows are on the connection."""
 
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
@@ -162,7 +172,13 @@ class _Shared(SharedConnection):
         finally:
             self.lock.release()
 
+    def make_room(self) -> None:
+        """Call it before each statement."""
+        if self.stream is not None:
+            self.stream.free_connection()
+
     def send(self, sql: str) -> None:
+        self.make_room()
         with contextlib.closing(self.pooled.cursor()) as cursor:
             cursor.execute(sql)
 
@@ -181,6 +197,7 @@ class _Shared(SharedConnection):
             driver, connection = driver_for(self.pooled.driver_connection), self.pooled.dbapi_connection
             if not driver.can_prepare:
                 raise TypeError(f"{self.resource}: the engine's driver cannot prepare a transaction")
+            self.is_mysql = driver.dialect == "mysql"
             has_method = hasattr(connection, "get_autocommit")
             self.has_autocommit = connection.get_autocommit() if has_method else connection.autocommit is True
             # With asyncpg, SQLAlchemy sends BEGIN before the first statement of its own. SHOW takes no snapshot.
@@ -197,7 +214,11 @@ class _Shared(SharedConnection):
     def _end_work(self) -> Steps[None]:
         if any(each.has_written for each in self.open):
             self.scope.fail(Failure(UNFINISHED.format(self.resource)))
-        yield from ()
+        if self.stream is not None:
+            try:
+                yield self.call(self.make_room)
+            except Exception as error:
+                self.scope.fail_with(error)
 
     def end_adopted(self, given: Any, *, keep: bool) -> Steps[None]:
         try:
@@ -224,7 +245,9 @@ class _StandIn:
     """Takes the place of a pooled connection."""
 
     def __init__(self, shared: _Shared):
-        self.shared, self.session = shared, None
+        self.shared = shared
+        self.session: Any = None
+        self._dialect: Any = None
         self.successor: Any = None
         """A session may outlive the block in which it has read. It then goes on with another connection."""
         self.has_written = self._has_failed = self._lacks_savepoint = False
@@ -232,12 +255,22 @@ class _StandIn:
         self._later_writers: set[_StandIn] = set()
         """The others whose writes came after its savepoint, and are not undone."""
 
+    def serve(self, session: Any, dialect: Any) -> None:
+        self.session, self._dialect = session, dialect
+        Objects.of(self.shared.scope).record_connection(session, dialect, self)
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self.has_written or self._has_failed
+
     def _target(self) -> Any:
         shared = self.shared
         if self.successor is None and shared.scope.is_closed:
             if self.has_written:
                 shared.scope.require_open(f"uncommitted work in {shared.resource}")
             self.successor = shared.pool.connect()
+            if isinstance(self.successor, _StandIn) and self.session is not None:
+                self.successor.serve(self.session, self._dialect)
         if self.successor is None and not shared.is_valid():
             raise shared.scope.refuse(f"{shared.resource}: the connection was lost, and the branch with it")
         return self.successor or shared.pooled
@@ -301,6 +334,7 @@ class _StandIn:
 
     def _begin_statement(self, sql: object) -> None:
         shared = self.shared
+        shared.make_room()
         if self._later_writers and not self.has_written:
             self._forget()
         if self._later_writers and str(sql).startswith("ROLLBACK TO"):
@@ -351,7 +385,7 @@ class _StandIn:
     def _roll_back(self) -> None:
         """It raises nothing: the application may be handling an error that matters more."""
         shared = self.shared
-        if self._savepoint and (self.has_written or self._has_failed) and not shared.scope.is_closed:
+        if self._savepoint and self.is_unfinished and not shared.scope.is_closed:
             if self._later_writers:
                 shared.scope.refuse(_ENTANGLED.format(shared.resource))
             else:
@@ -383,27 +417,44 @@ class _StandIn:
 
 
 class _Cursor:
+    _stand_in: _StandIn
+    _stream: Stream | None
+
     def __init__(self, cursor: Any, stand_in: _StandIn):
-        vars(self).update(_cursor=cursor, _stand_in=stand_in)
+        vars(self).update(_cursor=cursor, _stand_in=stand_in, _stream=None)
 
     def __getattr__(self, name: str) -> Any:
+        if self._stream is not None and name in Stream.METHODS:
+            return getattr(self._stream, name)
         found = getattr(self._cursor, name)
         if name not in _OTHER_SENDERS:
             return found
-        return lambda *arguments, **options: self._stand_in.run_statement(None, partial(found, *arguments, **options))
+        return lambda *arguments, **options: self._run(None, partial(found, *arguments, **options))
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._cursor, name, value)
 
     def __iter__(self) -> Any:
-        return iter(self._cursor)
+        return iter(self._stream or self._cursor)
 
     def __enter__(self) -> _Cursor:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._cursor.close()
+        self.close()
 
     def execute(self, sql: object, *arguments: Any, **options: Any) -> Any:
-        result = self._stand_in.run_statement(sql, partial(self._cursor.execute, sql, *arguments, **options))
+        result = self._run(sql, partial(self._cursor.execute, sql, *arguments, **options))
         return self if result is self._cursor else result
+
+    def _run(self, sql: object, send: Callable[[], T]) -> T:
+        shared, cursor = self._stand_in.shared, self._cursor
+
+        def send_and_record_stream() -> T:
+            result = send()
+            if shared.is_mysql and is_unbuffered(cursor):
+                shared.stream = Stream(cursor, shared) if cursor.description else None
+                vars(self)["_stream"] = shared.stream
+            return result
+
+        return self._stand_in.run_statement(sql, send_and_record_stream)
