@@ -9,6 +9,8 @@ import { Client } from "./client/client.js";
 import { messageOf } from "./core/report.js";
 import { spawnNode, waitUntilServing, writeConfigs } from "./nodes.js";
 
+export { skipTransactions } from "./services/nest/transactional.js";
+
 export interface TestNodeOptions {
   /** By name: "stream", a participant's URL, or a database's URL (`postgres://…`, `mysql://…`). */
   resources?: Record<string, string>;

@@ -10,6 +10,7 @@ import type { Response } from "express";
 import { EntitySchema, type Repository } from "typeorm";
 import { Aborted, Client, currentTransaction, transactionFetch, transactionMiddleware } from "verdict-client";
 import { type Propagation, TransactionInterceptor, Transactional, type TransactionalOptions, VerdictModule } from "verdict-client/nestjs";
+import { skipTransactions } from "verdict-client/testing";
 import { execute } from "../servers.js";
 import { asService } from "./serving.js";
 import { LIMIT, bankUrl, client, column, shopUrl } from "./shared.js";
@@ -176,9 +177,23 @@ describe("NestJS", LIMIT, () => {
     assert.deepEqual(await (await post("exempt")).json(), { isInTransaction: false });
   });
 
+  test("skipTransactions does not affect a running application", async (context) => {
+    context.after(skipTransactions());
+    assert.notEqual(await callWith({}, async () => currentTransaction()), undefined);
+  });
+
   test("after the application's end, a method is refused, and a passed client stays open", async () => {
     await app.close();
     await assert.rejects(callWith({}, async () => undefined), /VerdictModule.forRoot/);
     assert.equal((await client.run(() => undefined)).committed, true);
+  });
+
+  test("with skipTransactions, a unit test needs no application", async () => {
+    await app.close();
+    const restore = skipTransactions();
+    assert.equal(await callWith({}, () => callWith({ propagation: "MANDATORY" }, async () => currentTransaction() ?? "plain")), "plain");
+    await assert.rejects(callWith({}, fail), /changed/);
+    restore();
+    await assert.rejects(callWith({}, async () => undefined), /skipTransactions/);
   });
 });

@@ -42,6 +42,7 @@ const ACTIONS: Record<Propagation, { inside: Action; outside: Action }> = {
   NOT_SUPPORTED: { inside: "run without", outside: "run without" },
   NEVER: { inside: "refuse", outside: "run without" },
 };
+const NO_APPLICATION = "no application is running: import VerdictModule.forRoot(), or call skipTransactions in a unit test";
 const OPTIONS = ["propagation", "attempts", "isolationLevel", "timeoutMs", "voteTimeoutMs", "totalTimeoutMs"];
 
 /** Marks a decorated method. It is metadata, so that it survives other decorators. */
@@ -55,6 +56,19 @@ const clients: Client[] = [];
 export function provideClient(client: Client): () => void {
   clients.push(client);
   return () => void clients.splice(clients.lastIndexOf(client), 1);
+}
+
+/** The calls of `skipTransactions` that are in force. */
+const skips = new Set<object>();
+
+/**
+ * For unit tests with mocked repositories: while no application with `VerdictModule` is running, a method with `@Transactional()`
+ * runs as a plain one, and needs no cluster. Returns the function that ends this.
+ */
+export function skipTransactions(): () => void {
+  const skip = {};
+  skips.add(skip);
+  return () => void skips.delete(skip);
 }
 
 /** Runs a method in a transaction, which commits when the method returns, and rolls back if it throws. */
@@ -88,6 +102,8 @@ function copyMetadata(from: object, to: object): void {
 }
 
 async function propagate(title: string, options: TransactionalOptions, work: () => unknown): Promise<unknown> {
+  // A running application has real databases, which would commit one by one.
+  if (skips.size > 0 && clients.length === 0) return work();
   const { propagation = "REQUIRED", attempts = 1, ...others } = options;
   const place = currentTransaction() ? "inside" : "outside";
   const action = ACTIONS[propagation][place];
@@ -95,6 +111,6 @@ async function propagate(title: string, options: TransactionalOptions, work: () 
   // A query may start only when it is awaited, which has to happen outside too.
   if (action === "run without") return outsideTransaction(async () => await work());
   const client = clients.at(-1);
-  if (!client) throw new Error(`${title} is @Transactional(), but no application is running: import VerdictModule.forRoot()`);
+  if (!client) throw new Error(`${title} is @Transactional(), but ${NO_APPLICATION}`);
   return client.retrying(work, { ...others, attempts, independent: action === "begin" });
 }
