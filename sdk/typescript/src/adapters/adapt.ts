@@ -11,7 +11,8 @@ import { type DriverConnection, type Guard, guardOf } from "../guards/guard.js";
 import { mysqlPoolSize } from "./drivers/mysql2.js";
 import { postgresPoolSize } from "./drivers/pg.js";
 import { isDrizzle } from "./drizzle.js";
-import { isKnex, knexDialect } from "./knex.js";
+import { type JoinedClient, findJoined } from "./joined-clients.js";
+import { isKnex, knexDialect, knexSharedPart } from "./knex.js";
 import type { OrmHandle } from "./orm.js";
 import { prismaHandle } from "./prisma.js";
 import { findSequelize } from "./sequelize.js";
@@ -27,6 +28,15 @@ export function ormHandleOf(db: unknown): OrmHandle | undefined {
   return findSequelize(db) ?? findTypeOrm(db);
 }
 
+/** What `db` has in common with the other objects of its pool or client. Undefined for a library's transaction. */
+export function sharedPartOf(db: unknown): object | undefined {
+  const orm = ormHandleOf(db);
+  if (orm) return orm.isTransaction ? undefined : orm.shared;
+  if (isDrizzle(db)) return db.session?.client as object | undefined;
+  if (!isKnex(db)) return db as object;
+  return hasMethod(db, "isCompleted") ? undefined : knexSharedPart(db);
+}
+
 /** Throws if `db` is of no supported library. */
 export function adapt(db: unknown, pools: PoolRule = "refuse"): Adapter {
   const refusePool = (isPool: boolean) => {
@@ -34,6 +44,8 @@ export function adapt(db: unknown, pools: PoolRule = "refuse"): Adapter {
   };
   const inBranch = (driver: Adapter) => (guardOf(db) ? { ...driver, isSurelyInTransaction: () => true } : driver);
   if (hasMethod(db, "run") && ["postgres", "mysql"].includes((db as Driver).dialect)) return db as Driver;
+  const joined = findJoined(sharedPartOf(db));
+  if (joined) return joinedDriver(joined);
   const orm = ormHandleOf(db);
   if (orm) return ormDriver(orm, pools);
   if (isDrizzle(db)) {
@@ -66,6 +78,8 @@ export function runWith<Database, T>(db: Database, pools: PoolRule, work: (db: A
 
 /** Passes `use` the driver's connection beneath what the application has passed as its database, and its guard if it has one. */
 export function findConnection(database: unknown, use: (connection: DriverConnection, guard?: Guard<object>) => void): void {
+  const joined = findJoined(sharedPartOf(database));
+  if (joined) return findBranchConnection(joined, use);
   const orm = ormHandleOf(database);
   const db = (orm ? orm.connection() : database) as DriverConnection | undefined;
   if (!db) return;
@@ -81,6 +95,29 @@ export function findConnection(database: unknown, use: (connection: DriverConnec
   } else {
     use(db);
   }
+}
+
+function findBranchConnection({ borrow }: JoinedClient, use: (connection: DriverConnection, guard?: Guard<object>) => void): void {
+  // The caller's statement reports the error.
+  void borrow().then((connection) => {
+    connection.release();
+    use(connection, guardOf(connection));
+  }, () => undefined);
+}
+
+function joinedDriver({ dialect, borrow }: JoinedClient): Adapter {
+  return {
+    dialect,
+    isSurelyInTransaction: () => true,
+    async run(sql, values) {
+      const connection = await borrow();
+      try {
+        return await adapt(connection).run(sql, values);
+      } finally {
+        connection.release();
+      }
+    },
+  };
 }
 
 function knexDriver(knex: KnexTransaction): Adapter {

@@ -6,7 +6,7 @@ import type { Lease } from "../db/lease.js";
 import type { Dialect } from "../guards/statements.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { keepPostgresAlive } from "./drivers/pg.js";
-import type { ConnectionSource, Lend, Lent } from "./orm.js";
+import type { ConnectionSource, Lend, Lent, OutsideConnections } from "./orm.js";
 
 const KNEX: Library = { name: "Knex", versions: "3" };
 const DIALECTS: Record<string, Dialect> = { pg: "postgres", mysql2: "mysql" };
@@ -31,6 +31,7 @@ export interface Knex {
   client: {
     driverName: string;
     pool?: Pool;
+    config: { connectionPool?: object };
     acquireConnection(): Promise<Connection>;
     releaseConnection(connection: Connection): unknown;
     initializePool(config?: object): void;
@@ -40,6 +41,9 @@ export interface Knex {
 /** A lost connection is reported by the next statement. Without a listener the process would end. */
 const ignore = () => undefined;
 
+/** For each pool that joins, the one that its instance had when it joined. */
+const firstPools = new WeakMap<Pool, Pool>();
+
 export function isKnex(db: unknown): db is Knex {
   return hasMethod(db, "raw") && hasMethod((db as Knex).client, "acquireConnection");
 }
@@ -48,6 +52,12 @@ export function knexDialect(driverName: string): Dialect {
   const dialect = DIALECTS[driverName];
   if (!dialect) throw new TypeError(`Knex with the client ${driverName} is not supported: use pg or mysql2`);
   return dialect;
+}
+
+/** The same for the copies from `withUserParams`, and after `initialize`. */
+export function knexSharedPart({ client }: Knex): object | undefined {
+  if (!client.pool) return undefined;
+  return firstPools.get(client.pool) ?? client.config.connectionPool;
 }
 
 export function knexSource({ client, isTransaction }: Knex): ConnectionSource {
@@ -76,19 +86,23 @@ function close(connection: Connection): void {
 }
 
 /** Changes the pool and not the client, because the copies from `withUserParams` share only the pool. */
-export function joinKnex({ client }: Knex, lend: Lend): void {
+export function joinKnex({ client }: Knex, lend: Lend, outside: OutsideConnections): void {
   requireMembers(KNEX, client, ["pool.acquire", "pool.release", "initializePool"]);
-  joinPool(client.pool!, lend);
+  const first = client.pool!;
+  firstPools.set(first, first);
+  joinPool(first, lend, outside);
   // After `destroy` and `initialize`, the queries of the new pool would commit by themselves.
   const initializePool = client.initializePool.bind(client);
   client.initializePool = (config) => {
     const earlier = client.pool;
     initializePool(config);
-    if (client.pool && client.pool !== earlier) joinPool(client.pool, lend);
+    if (!client.pool || client.pool === earlier) return;
+    firstPools.set(client.pool, first);
+    joinPool(client.pool, lend, outside);
   };
 }
 
-function joinPool(pool: Pool, lend: Lend): void {
+function joinPool(pool: Pool, lend: Lend, outside: OutsideConnections): void {
   const loans = new WeakMap<object, Lent>();
   const present = (lent: Lent) => {
     loans.set(lent.connection, lent);
@@ -97,11 +111,14 @@ function joinPool(pool: Pool, lend: Lend): void {
   const [acquire, release] = [pool.acquire.bind(pool), pool.release.bind(pool)];
   pool.acquire = () => {
     const promise = lend()?.then(present);
-    return promise ? { promise } : acquire();
+    if (promise) return { promise };
+    // The pool keeps this object, and reads its promise too.
+    const pending = acquire();
+    return Object.create(pending, { promise: { value: pending.promise.then(outside.watch) } });
   };
   pool.release = (connection) => {
     const lent = loans.get(connection);
-    if (!lent) return release(connection);
+    if (!lent) return release(outside.unwatch(connection));
     lent.release();
     return true;
   };

@@ -15,6 +15,8 @@ export interface ConnectionSource {
 /** The pool and the connection behind an object of an ORM. */
 export interface OrmHandle extends ConnectionSource {
   name: "TypeORM" | "Sequelize" | "Prisma";
+  /** What all objects of the ORM for this database have in common. */
+  shared: object;
   /** Also true after the transaction's end. */
   isTransaction: boolean;
   /** The driver's connection, while the object may use it. */
@@ -35,6 +37,14 @@ export interface Lent {
 
 /** Undefined outside of a transaction. */
 export type Lend = () => Promise<Lent> | undefined;
+
+/** For connections that are taken outside of a transaction, whose statements must be refused within one. */
+export interface OutsideConnections {
+  /** Returns the form that the ORM gets. */
+  watch<Connection extends object>(connection: Connection): Connection;
+  /** Returns the form that its pool knows. */
+  unwatch<Connection>(connection: Connection): Connection;
+}
 
 /** The same object for all work of one transaction or request. Undefined outside of a transaction. */
 export type CurrentTransaction = () => object | undefined;

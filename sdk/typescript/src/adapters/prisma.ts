@@ -174,6 +174,7 @@ export function prismaHandle(db: object): OrmHandle {
   return {
     name: "Prisma",
     dialect,
+    shared: prisma._engine,
     isTransaction,
     connection: () => recorded.connections.get(id ?? ""),
     async connect() {

@@ -7,8 +7,8 @@ import type { Guard } from "../guards/guard.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { keepPostgresAlive } from "./drivers/pg.js";
 import {
-  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit,
-  refuseOuterContext,
+  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, type OutsideConnections, dialectOf,
+  refuseAfterCommit, refuseOuterContext,
 } from "./orm.js";
 import { type ClsSequelize, NamespaceGuard, isInNamespace } from "./sequelize-cls.js";
 
@@ -83,6 +83,7 @@ function sequelizeHandle(sequelize: Sequelize, transaction?: OwnTransaction): Or
   return {
     name: "Sequelize",
     dialect,
+    shared: sequelize,
     isTransaction: transaction !== undefined,
     connection: () => (transaction && !isFinished(transaction) ? transaction.connection : undefined),
     async connect() {
@@ -133,7 +134,7 @@ function insertWithoutFunctions(sequelize: Sequelize, isBranch: (connection: obj
   };
 }
 
-export function joinSequelize(sequelize: Sequelize, lend: Lend, currentTransaction: CurrentTransaction): void {
+export function joinSequelize(sequelize: Sequelize, lend: Lend, outside: OutsideConnections, currentTransaction: CurrentTransaction): void {
   const pool = sequelize.connectionManager;
   const loans = new WeakMap<object, Lent>();
   const present = (lent: Lent) => {
@@ -141,9 +142,13 @@ export function joinSequelize(sequelize: Sequelize, lend: Lend, currentTransacti
     return lent.connection;
   };
   const [take, release, destroy] = [pool.getConnection.bind(pool), pool.releaseConnection.bind(pool), pool.destroyConnection.bind(pool)];
-  pool.getConnection = (options) => lend()?.then(present) ?? take(options);
-  pool.releaseConnection = (connection) => (loans.has(connection) ? loans.get(connection)!.release() : release(connection));
-  pool.destroyConnection = async (connection) => (loans.has(connection) ? loans.get(connection)!.release() : destroy(connection));
+  pool.getConnection = (options) => lend()?.then(present) ?? take(options).then(outside.watch);
+  pool.releaseConnection = (connection) => {
+    return loans.has(connection) ? loans.get(connection)!.release() : release(outside.unwatch(connection));
+  };
+  pool.destroyConnection = async (connection) => {
+    return loans.has(connection) ? loans.get(connection)!.release() : destroy(outside.unwatch(connection));
+  };
   if (sequelize.getDialect() === "postgres") insertWithoutFunctions(sequelize, (connection) => loans.has(connection));
   // The first query of a transaction begins it, before the application gets it.
   sequelize.addHook("beforeQuery", ({ transaction }) => {

@@ -9,9 +9,10 @@ import type { Dialect } from "../guards/statements.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { connectPostgres } from "./drivers/pg.js";
 import {
-  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, dialectOf, refuseAfterCommit,
-  refuseOuterContext,
+  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, type OutsideConnections, dialectOf,
+  refuseAfterCommit, refuseOuterContext,
 } from "./orm.js";
+import { allowLocks } from "./typeorm-locks.js";
 import { pinRepositories, runnerInContext } from "./typeorm-transactional.js";
 
 const TYPEORM: Library = { name: "TypeORM", versions: "1 or 0.3" };
@@ -65,6 +66,7 @@ function typeOrmHandle(manager: TypeOrmManager): OrmHandle {
   return {
     name: "TypeORM",
     dialect,
+    shared: driver,
     isTransaction: Boolean(wasActive || runner?.isReleased),
     connection: () => (runner && !runner.isReleased && runner.isTransactionActive === wasActive ? runner.databaseConnection : undefined),
     async connect() {
@@ -97,7 +99,9 @@ export async function probeTypeOrm(dataSource: { createQueryRunner(): unknown })
   throw unsupportedVersion(TYPEORM, "its query runner ignores databaseConnection");
 }
 
-export function joinTypeOrm(dataSource: object, dialect: Dialect, lend: Lend, currentTransaction: CurrentTransaction): void {
+export function joinTypeOrm(
+  dataSource: object, dialect: Dialect, lend: Lend, outside: OutsideConnections, currentTransaction: CurrentTransaction,
+): void {
   requireMembers(TYPEORM, dataSource, ["driver.obtainSlaveConnection", "subscribers.push"]);
   const { driver, subscribers } = dataSource as { driver: Record<string, () => Promise<unknown>>; subscribers: object[] };
   const loans = new WeakMap<object, Lent>();
@@ -105,9 +109,15 @@ export function joinTypeOrm(dataSource: object, dialect: Dialect, lend: Lend, cu
     loans.set(lent.connection, lent);
     return dialect === "postgres" ? [lent.connection, lent.release] : lent.connection;
   };
+  const watch = (taken: unknown) => {
+    if (dialect === "mysql") return outside.watch(taken as object);
+    const [connection, release] = taken as [object, unknown];
+    return [outside.watch(connection), release];
+  };
+  allowLocks(TYPEORM, dataSource);
   for (const method of ["obtainMasterConnection", "obtainSlaveConnection"]) {
     const obtain = driver[method]!.bind(driver);
-    driver[method] = () => lend()?.then(present) ?? obtain();
+    driver[method] = () => lend()?.then(present) ?? obtain().then(watch);
   }
   subscribers.push({
     beforeQuery({ queryRunner }: { queryRunner: { databaseConnection: object } }) {

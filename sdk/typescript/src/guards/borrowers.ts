@@ -8,7 +8,9 @@ import type { Control } from "./statements.js";
 
 /** An open transaction that sends nothing for this long probably waits for one that waits for it. */
 const MAX_IDLE_MS = 3000;
-const NO_TURN = "a transaction of the pool has waited for another, which shares its connection: nest it through that one";
+const NO_TURN = "a transaction of the pool has waited for another, which shares its connection: nest it through that one. Within a "
+  + "library's transaction, use its object and not the injected one, also for a save of TypeORM, a subscriber or an upsert of Prisma, "
+  + "which begin transactions of their own";
 
 export class Borrowers {
   /** The one with an open transaction. */

@@ -105,13 +105,14 @@ export class Guard<Connection extends object> {
     guards.set(this.connection, this);
   }
 
-  /** The connection for one who has asked a pool for it, and will release it. */
-  lend(): Connection {
+  /** The connection for one who has asked a pool for it, and will release it. `onRelease` may be called more than once. */
+  lend(onRelease: () => void): Connection {
     const borrower = {};
     const listeners: [event: unknown, listener: unknown][] = [];
     const release = () => {
       // The connection goes back to the real pool later, and must not collect them.
       for (const [event, listener] of listeners.splice(0)) this.#raw.removeListener!(event, listener);
+      onRelease();
     };
     const listen = (method: string) => (event: unknown, listener: unknown) => {
       this.#raw[method]!(event, listener);

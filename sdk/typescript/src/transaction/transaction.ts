@@ -24,6 +24,8 @@ import { explainNoRetry, findConflict, isInterruption, isOwnRollback } from "./f
 import { Hooks, NO_AFTER_COMMIT } from "./hooks.js";
 import { findLateness, limitPoolWait, randomBranchNumber } from "./joined.js";
 import { KeptConnections } from "./kept-connections.js";
+import { Loans } from "./loans.js";
+import { endWaitWith } from "./pool-wait.js";
 import { SharedSessions } from "./shared-sessions.js";
 
 /** Options of a transaction. */
@@ -122,6 +124,8 @@ export class Transaction implements TransactionScope {
   /** @internal */
   readonly sessions = new SharedSessions();
   /** @internal */
+  readonly loans = new Loans();
+  /** @internal */
   isolationLevel: IsolationLevel | undefined;
   readonly #kept = new KeptConnections();
   readonly #hooks = new Hooks();
@@ -136,6 +140,8 @@ export class Transaction implements TransactionScope {
   #isUndated: boolean;
   /** The request whose part of its caller's transaction this is. */
   readonly #request?: IncomingCall;
+  /** Weak, because each of an endless series of transactions may begin within the last. */
+  readonly #enclosing?: WeakRef<Transaction>;
   /** Why the request is too late for its transaction, if it is. Asked at the first session. */
   #lateness?: Promise<string | undefined>;
   /** How many calls of `atomic` have joined, and not ended. */
@@ -162,6 +168,8 @@ export class Transaction implements TransactionScope {
     request?: IncomingCall,
   ) {
     this.#request = request;
+    const scope = currentTransaction();
+    if (scope instanceof Transaction) this.#enclosing = new WeakRef(scope);
     this.isolationLevel = options.isolationLevel;
     this.calls = request?.calls ?? new Calls();
     this.sessions.isShared = request !== undefined;
@@ -418,7 +426,18 @@ export class Transaction implements TransactionScope {
    * @internal
    */
   limitWait<Connection>(resource: string, connect: Connect<Connection>): Connect<Connection> {
-    return this.#request ? limitPoolWait(resource, connect, this.calls) : connect;
+    return this.#request ? limitPoolWait(resource, connect, this.calls) : endWaitWith(this, resource, connect);
+  }
+
+  /** @internal */
+  get deadline(): number {
+    return this.#deadline ?? Infinity;
+  }
+
+  /** @internal */
+  get enclosing(): Transaction | undefined {
+    const outer = this.#enclosing?.deref();
+    return outer?.isEnding ? outer.enclosing : outer;
   }
 
   /** @internal */
@@ -458,6 +477,7 @@ export class Transaction implements TransactionScope {
     const fail = (cause: unknown) => calls.fail({ text: messageOf(cause), cause });
     if (!calls.failure) await this.runHooksBeforeCommit().catch(fail);
     if (this.#hooks.hasAfterCommit) calls.fail({ text: NO_AFTER_COMMIT });
+    if (this.loans.isUsed) await this.loans.close();
     if (this.#registrations.isRunning) await this.#waitForRegistrations();
     const fault = this.#findUnawaited();
     if (fault !== undefined) calls.fail({ text: fault });
@@ -524,6 +544,9 @@ export class Transaction implements TransactionScope {
   }
 
   #findUnawaited(): string | undefined {
+    // Work that is refused after the end is no reason to abort a repeated commit.
+    const cutWork = this.#isEnding ? undefined : this.loans.fault;
+    if (cutWork !== undefined) return cutWork;
     const unawaited = [...this.#enlists].filter(([call]) => !call.isAwaited).map(([, resource]) => resource);
     const [missing] = [...this.#beginning.values(), ...unawaited];
     if (missing !== undefined) return `${missing}: enlist was not awaited before the commit`;
@@ -531,6 +554,7 @@ export class Transaction implements TransactionScope {
   }
 
   async #checkAndCommit(): Promise<Decision> {
+    if (this.loans.isUsed && !this.#isEnding) await this.loans.close();
     if (this.#registrations.isRunning) await this.#waitForRegistrations();
     let fault = this.calls.close()?.text ?? this.#findUnawaited();
     if (fault === undefined && this.calls.receipts.length > 0 && !this.#hasSentCommit) {

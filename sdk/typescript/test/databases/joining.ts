@@ -1,6 +1,7 @@
 /** Each library joins with the code that it has without Verdict. */
 
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -13,7 +14,8 @@ import { type PgTable, pgTable, text as pgText } from "drizzle-orm/pg-core";
 import createKnex, { type Knex } from "knex";
 import { DataTypes, Sequelize, type Transaction } from "sequelize";
 import { DataSource, EntitySchema } from "typeorm";
-import { Aborted, MysqlResource, PostgresResource, joinTransactions } from "verdict-client";
+import { Aborted, type AsyncDatabase, Inbox, MysqlResource, Outbox, PostgresResource, joinTransactions } from "verdict-client";
+import { eventOf } from "../messages.js";
 import { execute } from "../servers.js";
 import { createPrisma } from "./orm-stacks.js";
 import { asService } from "./serving.js";
@@ -23,6 +25,8 @@ type Save = (name: string) => PromiseLike<unknown>;
 type Level = "READ UNCOMMITTED" | "SERIALIZABLE";
 
 interface Library {
+  /** What the application would inject. */
+  db: AsyncDatabase;
   save: Save;
   /** The library's own transaction. */
   locally(work: (save: Save) => Promise<unknown>, level?: Level): Promise<unknown>;
@@ -37,10 +41,14 @@ const resourceOf = (url: string) => (url === bankUrl ? "bank" : "shop");
 const insert = (name: string) => `INSERT INTO entry (name) VALUES ('${name}')`;
 const saved = (url: string, tag: string) => column(url, `SELECT substr(name, 37) FROM entry WHERE name LIKE '${tag}%' ORDER BY name`);
 const fail = () => Promise.reject(new Error("changed its mind"));
+/** Libraries wrap the errors of their drivers. */
+const mentions = (text: string) => (error: unknown) => inspect(error, { depth: 5 }).includes(text);
+const suspended = AsyncLocalStorage.snapshot();
 
 function openDriver(url: string): Library {
   type Connection = { query(sql: string): Promise<unknown>; release(): void };
   return {
+    db: url === bankUrl ? bank.pool : shop.pool,
     save: (name) => (url === bankUrl ? bank.pool.query(insert(name)) : shop.pool.execute(insert(name))),
     async locally(work, level) {
       const connection: Connection = await (url === bankUrl ? bank.pool.connect() : shop.pool.getConnection());
@@ -63,6 +71,7 @@ const lowerCaseOptions = (level?: Level) => level && { isolationLevel: level.toL
 
 function useKnex(knex: Knex): Library {
   return {
+    db: knex,
     save: (name) => knex("entry").insert({ name }),
     locally: (work, level) => knex.transaction((trx) => work((name) => trx("entry").insert({ name })), lowerCaseOptions(level)),
   };
@@ -82,6 +91,7 @@ async function openKnex(url: string) {
 function useDrizzle(database: object): Library {
   const db = database as NodePgDatabase;
   return {
+    db,
     save: (name) => db.execute(sql.raw(insert(name))),
     locally: (work, level) => db.transaction((tx) => work((name) => tx.execute(sql.raw(insert(name)))), lowerCaseOptions(level)),
   };
@@ -99,6 +109,7 @@ async function openDrizzle(url: string) {
 async function openPrisma(url: string) {
   const orm = await joinTransactions(client, resourceOf(url), createPrisma(url, 2));
   const library: Library = {
+    db: orm,
     save: (name) => orm.entry.create({ data: { name } }),
     locally: (work, level) => {
       const isolationLevel = level && (level === "SERIALIZABLE" ? "Serializable" : "ReadUncommitted");
@@ -115,6 +126,7 @@ async function openTypeOrm(url: string) {
   closing.push(() => orm.destroy());
   const repository = orm.getRepository(schema);
   const library: Library = {
+    db: repository.manager,
     save: (name) => repository.save({ name }),
     locally: (work, level) => orm.transaction(level!, (manager) => work((name) => manager.save(schema, { name }))),
   };
@@ -127,6 +139,7 @@ async function openSequelize(url: string, dialect = url === bankUrl ? "postgres"
   await joinTransactions(client, resourceOf(url), orm);
   const model = orm.define("entry", { name: { type: DataTypes.STRING, primaryKey: true } }, { tableName: "entry", timestamps: false });
   const library: Library = {
+    db: orm,
     save: (name) => model.findOrCreate({ where: { name } }),
     locally: (work, level) => {
       const options = { isolationLevel: level as Transaction.ISOLATION_LEVELS | undefined };
@@ -166,11 +179,69 @@ async function checkLevels(url: string, { save, locally }: Library): Promise<voi
     await save(tag + name);
     await write(`${name}2`, level);
   };
-  const namesRemedy = (error: unknown) => inspect(error, { depth: 5 }).includes("pass isolationLevel to the outermost");
+  const namesRemedy = mentions("pass isolationLevel to the outermost");
   await assert.rejects(client.atomic(late("x", "SERIALIZABLE")), namesRemedy);
   await assert.rejects(client.atomic(late("x", "READ UNCOMMITTED"), { isolationLevel: "SERIALIZABLE" }), namesRemedy);
   await client.atomic(late("e", "SERIALIZABLE"), { isolationLevel: "SERIALIZABLE" });
   assert.deepEqual(await saved(url, tag), ["a", "b", "c", "d", "e", "e2"]);
+}
+
+async function checkUnawaitedWork(url: string, { save }: Library): Promise<void> {
+  const otherUrl = url === bankUrl ? shopUrl : bankUrl;
+  const other = openDriver(otherUrl);
+  for (const enter of [(work: () => Promise<unknown>) => work(), asService]) {
+    const tag = randomUUID();
+    let listener!: Promise<unknown>;
+    const listen = async () => {
+      await save(`${tag}b`);
+      await other.save(`${tag}b`);
+    };
+    await assert.rejects(client.atomic(() => enter(async () => {
+      await save(`${tag}a`);
+      listener = listen().catch(() => undefined);
+    })), mentions("REQUIRES_NEW"));
+    await listener;
+    assert.deepEqual([await saved(url, tag), await saved(otherUrl, tag)], [[], []]);
+  }
+}
+
+async function checkEarlierTransaction(url: string, { locally }: Library): Promise<void> {
+  const tag = randomUUID();
+  await locally(async (save) => {
+    await assert.rejects(client.atomic(() => save(`${tag}refused`)), mentions("was taken outside"));
+    await client.atomic(() => suspended(async () => await save(`${tag}a`)));
+    await save(`${tag}b`);
+  });
+  assert.deepEqual(await saved(url, tag), ["a", "b"]);
+}
+
+async function checkFullPool(url: string, { save }: Library, poolSize: number): Promise<void> {
+  const tag = randomUUID();
+  const nest = (free: number): Promise<void> => client.atomic(async () => {
+    await save(`${tag}${free}`);
+    await nest(free - 1);
+  }, { independent: true, timeoutMs: free === 0 ? 50 : undefined });
+  await assert.rejects(nest(poolSize), (error) => error instanceof Aborted && mentions("no free connection")(error));
+  await client.atomic(() => save(`${tag}later`));
+  assert.deepEqual(await saved(url, tag), ["later"]);
+}
+
+async function checkEvents(url: string, { db }: Library): Promise<void> {
+  const [outbox, inbox, topic] = [new Outbox(), new Inbox(randomUUID()), randomUUID()];
+  const add = async (key: string) => outbox.add(db, topic, { key, payload: {} });
+  const work = async () => {
+    assert.equal(await inbox.once(db, eventOf("1")), true);
+    await Promise.all([add("a"), add("b")]);
+  };
+  await assert.rejects(client.atomic(() => work().then(fail)), /changed/);
+  await client.atomic(work);
+  await assert.rejects(add("outside"), /outside your transaction/);
+  assert.deepEqual(await column(url, `SELECT count(*) FROM verdict_outbox WHERE topic = '${topic}'`), ["2"]);
+  await assert.rejects(client.atomic(async () => {
+    void inbox.once(db, eventOf("1"));
+    await add("c");
+    await add("d");
+  }), /inbox.once/);
 }
 
 /** Reads in the current transaction. In MariaDB, only SERIALIZABLE makes a plain read lock its row. */
@@ -193,6 +264,13 @@ for (const url of [bankUrl, shopUrl]) {
     for (const [name, open] of Object.entries(libraries)) {
       test(`${name} joins with the branch's isolation level, and is refused with another`, async () => checkLevels(url, await open(url)));
       test(`${name} joins a block and a request, and is plain outside`, async () => checkLibrary(url, await open(url)));
+      test(`${name} keeps to the bounds of a transaction`, async (context) => {
+        const library = await open(url);
+        await context.test("work that nobody awaits aborts", () => checkUnawaitedWork(url, library));
+        await context.test("a transaction that began earlier is refused", () => checkEarlierTransaction(url, library));
+        await context.test("the outbox and the inbox join", () => checkEvents(url, library));
+        await context.test("the timeout ends the wait for a full pool", () => checkFullPool(url, library, name === "Prisma" ? 2 : 1));
+      });
     }
     if (url === shopUrl) test("Sequelize joins over mariadb", async () => checkLibrary(url, await openSequelize(url, "mariadb")));
     const { save, locally } = openDriver(url);
@@ -204,6 +282,7 @@ for (const url of [bankUrl, shopUrl]) {
       await knex.orm.destroy();
       knex.orm.initialize();
       await abort(() => knex.save(`${tag}b`));
+      await abort(() => new Outbox().add(knex.orm, tag, { key: "a", payload: {} }));
       await abort(() => earlierQuery.execute({ name: `${tag}c` }));
       const pool = orm.$client as { query(sql: string, done: (error: unknown) => void): void };
       await abort(() => promisify(pool.query.bind(pool))(insert(`${tag}d`)));
@@ -240,6 +319,47 @@ for (const url of [bankUrl, shopUrl]) {
       start();
       await Promise.all([aborted, outside]);
       assert.deepEqual(await saved(url, tag), ["outside"]);
+    });
+
+    test("TypeORM takes pessimistic locks, but only within a transaction", async () => {
+      const [{ orm }, name] = [await openTypeOrm(url), randomUUID()];
+      await execute(url, insert(name));
+      const repository = orm.getRepository("entry");
+      const ways = [
+        () => repository.findOne({ where: { name }, lock: { mode: "pessimistic_write" } }),
+        () => repository.createQueryBuilder().where({ name }).setLock("pessimistic_write").clone().getMany(),
+      ];
+      for (const lock of ways) {
+        await client.atomic(async () => {
+          await lock();
+          assert.deepEqual(await column(url, `SELECT name FROM entry WHERE name = '${name}' FOR UPDATE SKIP LOCKED`), []);
+        });
+        await assert.rejects(lock(), /open transaction is required/);
+      }
+    });
+
+    test("a stream that was read to its end does not count as work under way", async () => {
+      const [knex, typeOrm] = [await openKnex(url), await openTypeOrm(url)];
+      await save(randomUUID());
+      const streams = [
+        async () => knex.orm("entry").select("name").stream(), () => typeOrm.orm.getRepository("entry").createQueryBuilder().stream(),
+      ];
+      for (const open of streams) assert.notEqual((await client.atomic(async () => (await open()).toArray())).length, 0);
+    });
+
+    test("a query runner that has connected earlier is refused", async () => {
+      const runner = (await openTypeOrm(url)).orm.createQueryRunner();
+      await runner.connect();
+      await assert.rejects(client.atomic(() => runner.query(insert(randomUUID()))), /was taken outside/).finally(() => runner.release());
+    });
+
+    test("a refusal leaves the earlier transaction of TypeORM open", async () => {
+      const [{ orm }, tag] = [await openTypeOrm(url), randomUUID()];
+      await orm.transaction(async (manager) => {
+        await manager.query(insert(`${tag}a`));
+        await assert.rejects(client.atomic(() => manager.transaction((inner) => inner.query(insert(`${tag}b`)))), /was taken outside/);
+      });
+      assert.deepEqual(await saved(url, tag), ["a"]);
     });
 
     test("hooks after a commit are refused", async () => {
@@ -303,6 +423,48 @@ describe("a transaction within another", LIMIT, () => {
     assert.deepEqual([await saved(bankUrl, tag), await saved(shopUrl, tag)], [[], ["b"]]);
   });
 
+  test("after its timeout, the outer one leaves its connection to an independent one that waits", async () => {
+    const tag = randomUUID();
+    await assert.rejects(client.atomic(async (outer) => {
+      await bank.enlist(outer);
+      await client.atomic(() => inBank.save(`${tag}inner`), { independent: true });
+    }, { timeoutMs: 400 }), Aborted);
+    assert.deepEqual(await saved(bankUrl, tag), ["inner"]);
+  });
+
+  test("a cancel ends the wait for a connection", async () => {
+    const cancelled = async (inner: { xid: string }) => {
+      await client.rollback(inner.xid);
+      await inBank.save(randomUUID());
+    };
+    await client.atomic(async (outer) => {
+      await bank.enlist(outer);
+      await assert.rejects(client.atomic(cancelled, { independent: true }), mentions("until the transaction's abort"));
+    });
+  });
+
+  test("a connection may be released just after the function has returned", async () => {
+    await client.atomic(async () => {
+      const connection = await bank.pool.connect();
+      setImmediate(() => connection.release());
+    });
+  });
+
+  test("a driver's callback in the context of a transaction does not make a plain connection refuse", async () => {
+    const pool = postgresPool(bankUrl, { max: 1 });
+    const joining = new PostgresResource(client, "bank", pool).pool;
+    const [opened, finished] = [Promise.withResolvers<unknown>(), Promise.withResolvers<void>()];
+    // The socket keeps the context in which it was opened.
+    const opener = client.atomic(() => pool.query("SELECT 1").then(opened.resolve).then(() => finished.promise));
+    await opened.promise;
+    const connection = await joining.connect();
+    const error = await new Promise((resolve) => connection.query("SELECT 1", () => connection.query("SELECT 2", resolve)));
+    connection.release();
+    finished.resolve();
+    await opener;
+    assert.ifError(error);
+  });
+
   test("a library's transaction waits for a slow one, but not for one that waits for it", async () => {
     const tag = randomUUID();
     const slowly = async (save: Save) => {
@@ -310,7 +472,7 @@ describe("a transaction within another", LIMIT, () => {
     };
     await Promise.all([
       client.atomic(() => Promise.all([inBank.locally(slowly), inBank.locally(async (save) => save(`${tag}h`))])),
-      assert.rejects(client.atomic(() => inShop.locally(() => inShop.locally(async () => undefined))), /nest it through/),
+      assert.rejects(client.atomic(() => inShop.locally(() => inShop.locally(async () => undefined))), /nest it through.*save of TypeORM/),
     ]);
     assert.equal((await saved(bankUrl, tag)).join(""), "abcdefgh");
   });

@@ -2,6 +2,7 @@
 
 import { AsyncResource } from "node:async_hooks";
 import { EventEmitter } from "node:events";
+import { type Borrow, recordJoined } from "../../adapters/joined-clients.js";
 import type { Client } from "../../client/client.js";
 import { hasMethod } from "../../core/shapes.js";
 import { type DriverConnection, type Guard, guardOf } from "../../guards/guard.js";
@@ -9,14 +10,13 @@ import type { Dialect } from "../../guards/statements.js";
 import { currentTransaction, outsideTransaction } from "../../services/context.js";
 import { findTransaction } from "../../services/incoming.js";
 import type { LocalBranch, Transaction } from "../../transaction/transaction.js";
+import type { Connect } from "../lease.js";
+import { unwatch, watchOutside } from "./outside-connections.js";
 
 type Method = (...values: unknown[]) => unknown;
 type Callback = (error: unknown, ...results: unknown[]) => void;
 
 export type Session = LocalBranch & { connection: object };
-
-/** Lends the connection of the current transaction's branch. Call it only within a transaction. */
-export type Borrow = () => Promise<DriverConnection & { release(): void }>;
 
 /** `owner` stands for the pool. `begin` opens a session of it. */
 export function borrowing(
@@ -24,23 +24,47 @@ export function borrowing(
 ): Borrow {
   return async () => {
     const transaction = findTransaction(client)!;
-    const session = await transaction.sessions.share(owner, () => transaction.beginLocal(resource, async (number) => {
-      await transaction.checkCluster(client);
-      return begin(transaction, number);
-    }));
-    return guardOf(session.connection)!.lend() as Awaited<ReturnType<Borrow>>;
+    const endLoan = transaction.loans.begin(resource, transaction.isEnding);
+    try {
+      const session = await transaction.sessions.share(owner, () => transaction.beginLocal(resource, async (number) => {
+        await transaction.checkCluster(client);
+        return begin(transaction, number);
+      }));
+      return guardOf(session.connection)!.lend(endLoan) as Awaited<ReturnType<Borrow>>;
+    } catch (error) {
+      endLoan();
+      throw error;
+    }
   };
+}
+
+/** Lets the outbox and the inbox find the branch. `shared` is the pool, or what all objects of a library's client have in common. */
+export function recordJoining<Shared extends object>(shared: Shared, dialect: Dialect, borrow: Borrow): Shared {
+  recordJoined(shared, { dialect, borrow, isInTransaction: () => currentTransaction() !== undefined });
+  return shared;
 }
 
 /** The pools that `overlay` has made. */
 const overlays = new WeakSet<object>();
 
 /** A method that is `joined` within a transaction, and the pool's own `plain` one elsewhere. */
-function byContext(pool: object, plain: Method, joined: Method): Method {
+function byContext(pool: object, name: string, own: Method, joined: Method): Method {
+  const plain = name === "connect" || name === "getConnection" ? watchingResult(own) : own;
   return (...values) => {
     if (currentTransaction()) return joined(...values);
     // A pool calls back in the context of the code that has freed the connection, which may be in a transaction.
-    return plain.apply(pool, values.map((value) => (typeof value === "function" ? AsyncResource.bind(value as Method) : value)));
+    return plain.apply(pool, values.map((value) => (typeof value === "function" ? AsyncResource.bind(value as Method) : unwatch(value))));
+  };
+}
+
+/** `take` hands out a connection, with a promise or a callback. */
+function watchingResult(take: Method): Method {
+  return function (this: unknown, ...values: unknown[]) {
+    if (typeof values.at(-1) !== "function") return (take.apply(this, values) as Promise<object>).then(watchOutside);
+    const callback = values.pop() as Callback;
+    return take.call(this, ...values, (error: unknown, connection: object | undefined, ...others: unknown[]) => {
+      callback(error, connection && watchOutside(connection), ...others);
+    });
   };
 }
 
@@ -58,7 +82,7 @@ function overlay<Pool extends object>(pool: Pool, joined: Record<string, Method>
           return result === target ? this : result;
         };
       }
-      return byContext(target, member as Method, joined[name as string]!);
+      return byContext(target, name as string, member as Method, joined[name as string]!);
     },
   });
   overlays.add(joining);
@@ -99,7 +123,7 @@ function mysqlMethods(borrow: Borrow): Record<string, Method> {
 }
 
 export function joiningPostgresPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
-  return overlay(pool, postgresMethods(borrow));
+  return recordJoining(overlay(pool, postgresMethods(borrow)), "postgres", borrow);
 }
 
 /**
@@ -112,15 +136,16 @@ export function joinPoolInPlace(pool: object, dialect: Dialect, borrow: Borrow):
   const methods = pool as Record<string, Method | undefined>;
   for (const [name, joined] of Object.entries(dialect === "postgres" ? postgresMethods(borrow) : mysqlMethods(borrow))) {
     const plain = methods[name];
-    if (plain) methods[name] = byContext(pool, plain, joined);
+    if (plain) methods[name] = byContext(pool, name, plain, joined);
   }
+  recordJoining(pool, dialect, borrow);
 }
 
 /** Takes a pool of `mysql2` in either form, or of `mariadb`. */
 export function joiningMysqlPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
   if (hasMethod(pool, "promise")) return joiningCallbackPool(pool, borrow);
   const { pool: core } = pool as { pool?: object };
-  return overlay(pool, mysqlMethods(borrow), { pool: () => core && joiningCallbackPool(core, borrow) });
+  return recordJoining(overlay(pool, mysqlMethods(borrow), { pool: () => core && joiningCallbackPool(core, borrow) }), "mysql", borrow);
 }
 
 function joiningCallbackPool<Pool extends object>(pool: Pool, borrow: Borrow): Pool {
@@ -134,7 +159,8 @@ function joiningCallbackPool<Pool extends object>(pool: Pool, borrow: Borrow): P
     getConnection: orCallback(borrow, (connection) => [withCallbacks(guardOf(connection)!, connection)]),
     releaseConnection: (connection) => (connection as { release(): void }).release(),
   };
-  return overlay(pool, joined, { promise: () => () => joiningMysqlPool((pool as { promise(): object }).promise(), borrow) });
+  const promise = () => joiningMysqlPool((pool as { promise(): object }).promise(), borrow);
+  return recordJoining(overlay(pool, joined, { promise: () => promise }), "mysql", borrow);
 }
 
 /** A guarded connection of `mysql2/promise` in the form of plain `mysql2`. */
@@ -157,6 +183,9 @@ export function withCallbacks(guard: Guard<object>, guarded: object = guard.conn
 }
 
 /** Takes connections as code outside of a transaction does. A new connection would otherwise keep that context for its callbacks. */
-export function plainly<T>(connect: () => T): () => T {
-  return () => outsideTransaction(connect);
+export function plainly<Connection>(connect: Connect<Connection>): Connect<Connection> {
+  return async () => {
+    const { connection, end } = await outsideTransaction(connect);
+    return { connection: unwatch(connection), end };
+  };
 }

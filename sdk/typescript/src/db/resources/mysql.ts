@@ -6,6 +6,7 @@
  */
 
 import { connectMysql, dropUnreadRows, identityOf, probeMysql2, runControl } from "../../adapters/drivers/mysql2.js";
+import type { Borrow } from "../../adapters/joined-clients.js";
 import type { Client } from "../../client/client.js";
 import { messageOf } from "../../core/report.js";
 import { Guard } from "../../guards/guard.js";
@@ -20,7 +21,7 @@ import {
   sourceCodeOf,
 } from "../mysql-server.js";
 import { isolate } from "./isolation.js";
-import { type Borrow, borrowing, joiningMysqlPool, plainly } from "./joining.js";
+import { borrowing, joiningMysqlPool, plainly } from "./joining.js";
 import { KEPT_WRITES, hasRollbackWarning, isOnlyTemporary } from "./kept-writes.js";
 
 /** "VRDT". */

@@ -1,8 +1,10 @@
 /** Makes a library take its connections from the current transaction. Each lends the connection of one branch, from `borrowing`. */
 
+import { sharedPartOf } from "../../adapters/adapt.js";
 import { drizzleSource, isDrizzle } from "../../adapters/drizzle.js";
+import type { Borrow } from "../../adapters/joined-clients.js";
 import { isKnex, joinKnex, knexSource } from "../../adapters/knex.js";
-import type { ConnectionSource, Lend } from "../../adapters/orm.js";
+import type { ConnectionSource, Lend, OutsideConnections } from "../../adapters/orm.js";
 import { instrumentPrisma, joinPrisma } from "../../adapters/prisma.js";
 import { joinSequelize, probeSequelize } from "../../adapters/sequelize.js";
 import { joinTypeOrm } from "../../adapters/typeorm.js";
@@ -15,12 +17,14 @@ import { Transaction } from "../../transaction/transaction.js";
 import { isMariadbConnector } from "../driver.js";
 import type { Connect, MysqlPoolConnection } from "../lease.js";
 import type { PoolConnection } from "../postgres-types.js";
-import { type Borrow, borrowing, joinPoolInPlace, joiningMysqlPool, joiningPostgresPool, plainly, withCallbacks } from "./joining.js";
+import { borrowing, joinPoolInPlace, joiningMysqlPool, joiningPostgresPool, plainly, recordJoining, withCallbacks } from "./joining.js";
 import { MysqlResource } from "./mysql.js";
 import { requireOrm } from "./orm-branches.js";
+import { unwatch, watchOutside } from "./outside-connections.js";
 import { beginPostgres } from "./postgres.js";
 
 const EXPECTED = "a PrismaClient, a DataSource of TypeORM, or an instance of Sequelize, Knex or Drizzle";
+const OUTSIDE: OutsideConnections = { watch: watchOutside, unwatch };
 
 interface Joinable extends ConnectionSource {
   /** Gets the branch's connection in both forms: as a pool hands it out, and as an ORM keeps it. */
@@ -50,6 +54,7 @@ export async function joinTransactions<Orm extends object>(client: Client, resou
       return { guard, owner, connection: isMysql2 ? withCallbacks(guard, lent) : lent, release: lent.release };
     });
   });
+  recordJoining(sharedPartOf(orm)!, dialect, borrow);
   return orm;
 }
 
@@ -65,7 +70,7 @@ function findJoinable(orm: object): Joinable {
     const joinPool = source.dialect === "mysql" ? joiningMysqlPool : joiningPostgresPool;
     return { ...source, join: (borrow) => joinPrisma(orm, (pool) => joinPool(pool, borrow), currentTransaction) };
   }
-  if (isKnex(orm)) return { ...knexSource(orm), join: (_borrow, lend) => joinKnex(orm, lend) };
+  if (isKnex(orm)) return { ...knexSource(orm), join: (_borrow, lend) => joinKnex(orm, lend, OUTSIDE) };
   if (isDrizzle(orm)) {
     const source = drizzleSource(orm);
     const join = (borrow: Borrow) => {
@@ -77,7 +82,8 @@ function findJoinable(orm: object): Joinable {
   }
   if (hasMethod(orm, "createQueryRunner")) {
     const source = requireOrm(orm, "createQueryRunner", EXPECTED);
-    return { ...source, join: (_borrow, lend) => joinTypeOrm(orm, source.dialect, lend, currentOwner) };
+    return { ...source, join: (_borrow, lend) => joinTypeOrm(orm, source.dialect, lend, OUTSIDE, currentOwner) };
   }
-  return { ...requireOrm(orm, "getDialect", EXPECTED), join: (_borrow, lend) => joinSequelize(probeSequelize(orm), lend, currentOwner) };
+  const source = requireOrm(orm, "getDialect", EXPECTED);
+  return { ...source, join: (_borrow, lend) => joinSequelize(probeSequelize(orm), lend, OUTSIDE, currentOwner) };
 }
