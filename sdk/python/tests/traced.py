@@ -87,8 +87,8 @@ class Traced(unittest.TestCase):
             yield client.close()
             self.assertEqual(library.server.state(), (95, 1))
             self.assert_span("Transactions/Commit")
-            # Tracers do not see every framework, nor connections that are made without `connect`.
-            if type(library) is Library and library.name != "psycopg2, dicts":
+            # Tracers do not see asyncmy, every framework, or connections that are made without `connect`.
+            if type(library) is Library and library.name not in ("psycopg2, dicts", "asyncmy"):
                 self.assert_span(PAY)
 
         connector = Library("Connector/Python", mariadb, lambda: mysql.connector.connect(**mariadb.login))
