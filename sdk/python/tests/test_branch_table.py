@@ -21,6 +21,7 @@ from verdict.types import new_xid
 
 CLUSTER = uuid.uuid4().bytes
 SCHEMA = "CREATE TABLE seat (name text PRIMARY KEY, held_by text UNIQUE, sold integer NOT NULL DEFAULT 0 CHECK (sold < 2))"
+ALL_BYTES = bytes(range(256)) + b"'; END IF; ? %s verdict_branch"
 
 
 def branch(seat="A1", **values):
@@ -70,6 +71,8 @@ class SqliteTable(unittest.TestCase):
         return db.execute(sql.replace("?", self.place), values)
 
     def reserve(self, db, branch):
+        if branch.payload == ALL_BYTES:
+            return None
         seat = branch.payload.decode()
         if seat == "look":
             yield self.execute(db, "UPDATE seat SET sold = 1")
@@ -84,6 +87,9 @@ class SqliteTable(unittest.TestCase):
         return verdict.Done({"seat": seat}) if branch.is_step else None
 
     def confirm(self, db, branch):
+        self.confirmed = branch.payload
+        if branch.payload == ALL_BYTES:
+            return
         update = "UPDATE seat SET sold = sold + 1 WHERE held_by = ? AND name = ?"
         yield self.execute(db, update, str(branch), branch.payload.decode())
 
@@ -116,6 +122,11 @@ class SqliteTable(unittest.TestCase):
         with self.assertRaises(verdict.Refusal) as again:
             self.table.prepare(other)
         self.assertEqual(again.exception.text, "A1 is taken")
+
+    def test_a_payload_keeps_all_its_bytes(self):
+        self.table.prepare(one := branch(payload=ALL_BYTES))
+        self.table.commit(replace(one, payload=b""))
+        self.assertEqual(self.confirmed, ALL_BYTES)
 
     def test_rollback_also_before_prepare(self):
         one, early = branch(), branch("A2")

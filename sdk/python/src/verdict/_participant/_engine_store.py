@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from .._adapters._libraries import USE_ASYNCMY
 from .._adapters._sqlalchemy import intercept_commit
-from .._db._drivers import Driver, Result, libraries, number_placeholders, type_name
+from .._db._drivers import Driver, Result, error_number, libraries, number_placeholders, type_name
 from .._db._errors import is_lost_connection
 from .._db._patches import Patches
 from .._rpc._calls import Steps, run, run_async
@@ -228,8 +228,17 @@ class _PostgresEngine(EngineStore, PostgresRecords):
 
 
 class _MysqlEngine(EngineStore, MysqlRecords):
-    def _fetch(self, db: _Call, sql: str, values: tuple[object, ...]) -> list[tuple[Any, ...]]:
-        return db.statements.send(sql, values).rows
+    @contextlib.contextmanager
+    def _cursor(self, db: _Call) -> Iterator[Any]:
+        """The driver's own, because SQLAlchemy reads only the first result of a statement."""
+        connection = db.statements.connection
+        try:
+            yield connection.connection.dbapi_connection.cursor()
+        except BaseException as error:
+            # The next statement would get the unread reply.
+            if not error_number(error):
+                connection.invalidate(error)
+            raise
 
     def is_conflict(self, error: Exception) -> bool:
         return super().is_conflict(_driver_error(error))

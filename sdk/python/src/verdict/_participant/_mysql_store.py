@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 from .._adapters._mysql_drivers import Mysql
 from .._core._values import as_text
@@ -32,18 +32,28 @@ _REJECTIONS = (1644, 3819, 4025)
 _STAMP = "SELECT format, cluster, incarnation, 0 FROM verdict_stamp WHERE id = 1"
 
 
+type Rows = list[tuple[Any, ...]]
+
+
+class Statement(NamedTuple):
+    sql: str
+    """It has `?` for each value."""
+    values: tuple[object, ...] = ()
+
+
 class MysqlRecords(ABC):
     """The statements of a branch table in MariaDB or MySQL. A subclass has the connections."""
 
     _database: str
     """Its quoted name."""
+    _is_mariadb: bool
 
     @abstractmethod
     def transaction(self) -> AbstractContextManager[Any]: ...
 
     @abstractmethod
-    def _fetch(self, db: Any, sql: str, values: tuple[object, ...]) -> list[tuple[Any, ...]]:
-        """Runs a statement that has `%s` for each value."""
+    def _cursor(self, db: Any) -> AbstractContextManager[Any]:
+        """A blocking cursor of the DB-API, for the result of `transaction`."""
 
     def set_up(self, driver: Driver) -> None:
         """Checks the server, and creates or migrates the tables. The driver blocks."""
@@ -51,15 +61,35 @@ class MysqlRecords(ABC):
         if (database := run(driver.value("SELECT DATABASE()"))) is None:
             raise ValueError("the connection names no database: add one to its URL")
         self._database = quote(as_text(database))
+        self._is_mariadb = "mariadb" in as_text(run(driver.value("SELECT @@global.version"))).lower()
         if read_format(driver) is None or not _has_tables(driver):
             for statement in read_statements("mysql.sql"):
                 run(driver.execute(statement))
         migrate(driver)
 
-    def _execute(self, db: Any, sql: str, *values: object) -> list[tuple[Any, ...]]:
+    def _for_driver(self, sql: str) -> str:
         # The service's code may have changed the session's database.
-        sql = sql.replace("?", "%s").replace(" verdict_", f" {self._database.replace('%', '%%')}.verdict_")
-        return self._fetch(db, sql, values)
+        return sql.replace("?", "%s").replace(" verdict_", f" {self._database.replace('%', '%%')}.verdict_")
+
+    def _execute(self, db: Any, sql: str, *values: object) -> Rows:
+        with self._cursor(db) as cursor:
+            cursor.execute(self._for_driver(sql), values)
+            return list(cursor.fetchall())
+
+    def _execute_all(self, db: Any, *statements: Statement) -> Rows:
+        """Runs them up to the first that fails, and returns the rows of all. MariaDB gets them in one round trip."""
+        if not self._is_mariadb:
+            return [row for each in statements for row in self._execute(db, each.sql, *each.values)]
+        body = "".join(f"{each.sql}; " for each in statements)
+        values = tuple(value for each in statements for value in each.values)
+        rows: Rows = []
+        with self._cursor(db) as cursor:
+            cursor.execute(self._for_driver(f"IF 1 THEN {body}END IF"), values)
+            # Each query has a result. The last result has no columns, or is an error.
+            while cursor.description:
+                rows += cursor.fetchall()
+                cursor.nextset()
+        return rows
 
     @contextmanager
     def guard(self) -> Iterator[None]:
@@ -67,24 +97,27 @@ class MysqlRecords(ABC):
 
     def lock(self, db: Any, branch: Branch) -> tuple[Stamp, Row | None]:
         """The order matters: the stamp, the branch, the horizon. See mysql/table/sql.rs of the Rust crate."""
-        stamp = _stamp(*self._execute(db, f"{_STAMP} LOCK IN SHARE MODE")[0])
         key = (branch.xid.bytes, branch.number)
         insert = f"""INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms)
             VALUES (?, ?, 5, '', {_RUNNING})
             ON DUPLICATE KEY UPDATE keep_until_ms = CASE keep_until_ms {_NEXT_MARK} END"""
-        self._execute(db, insert, *key)
-        query = f"SELECT {_COLUMNS} FROM verdict_branch WHERE xid = ? AND number = ? FOR UPDATE"
-        (found,) = self._execute(db, query, *key)
-        ((horizon,),) = self._execute(db, _HORIZON)
-        self._execute(db, "SAVEPOINT `verdict_handler`")
-        return replace(stamp, horizon_ms=horizon), _row(found)
+        stamp, found, (horizon,) = self._execute_all(
+            db,
+            Statement(f"{_STAMP} LOCK IN SHARE MODE"),
+            Statement(insert, key),
+            Statement(f"SELECT {_COLUMNS} FROM verdict_branch WHERE xid = ? AND number = ? FOR UPDATE", key),
+            Statement(_HORIZON),
+            Statement("SAVEPOINT `verdict_handler`"),
+        )
+        return replace(_stamp(*stamp), horizon_ms=horizon), _row(found)
 
     def save(self, db: Any, branch: Branch, row: Row, keep_until_ms: int) -> None:
         # It fails if the service's code has ended the transaction, for example with DDL.
-        self._execute(db, "RELEASE SAVEPOINT `verdict_handler`")
+        release = Statement("RELEASE SAVEPOINT `verdict_handler`")
         update = """UPDATE verdict_branch SET state = ?, payload = ?, reason = ?, source_code = ?, retryable = ?,
             keep_until_ms = ?, result = ? WHERE xid = ? AND number = ?"""
-        self._execute(db, update, *_values(row), keep_until_ms, row.result, branch.xid.bytes, branch.number)
+        values = (*_values(row), keep_until_ms, row.result, branch.xid.bytes, branch.number)
+        self._execute_all(db, release, Statement(update, values))
 
     def lock_stamp(self, db: Any) -> Stamp:
         return _stamp(*self._execute(db, f"{_STAMP} FOR UPDATE")[0])
@@ -143,10 +176,8 @@ class MysqlStore(MysqlRecords):
         with naming_remedy(MYSQL_REMEDY, is_default=self._options["tls"].is_default), self._connect() as db:
             self.set_up(Mysql(db))
 
-    def _fetch(self, db: Any, sql: str, values: tuple[object, ...]) -> list[tuple[Any, ...]]:
-        with db.cursor() as cursor:
-            cursor.execute(sql, values)
-            return list(cursor.fetchall())
+    def _cursor(self, db: Any) -> AbstractContextManager[Any]:
+        return closing(db.cursor())
 
     def _connect(self) -> Any:
         isolation = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
