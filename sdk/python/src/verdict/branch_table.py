@@ -23,7 +23,7 @@ from typing import Any, Protocol
 from ._participant import _listing, _rules
 from ._rpc._calls import Steps, run, run_async, with_block
 from ._db._locations import locate
-from ._participant._engine_store import AsyncEngineStore, is_from_sqlalchemy, open_engine_store
+from ._participant._engine_store import blocking, is_from_sqlalchemy, open_async_engine_store, open_engine_store, run_in_greenlet
 from ._participant._mysql_store import MysqlStore
 from ._participant._rules import Answer, Plan, Row, State
 from ._participant._stores import PURGE_BATCH, AsyncPostgres, Postgres, RolledBackError, Sqlite
@@ -136,36 +136,38 @@ class AsyncBranchTable(AsyncResourceManager):
         cancel: Callable[[Any, Branch], Awaitable[None]],
     ):
         self._store: Any
+        self._run: Callable[[Steps[Any]], Awaitable[Any]]
         if is_from_sqlalchemy(database):
-            self._store = AsyncEngineStore(database)
-            reserve, confirm, cancel = map(self._store.with_session, (reserve, confirm, cancel))
+            self._store, self._run = open_async_engine_store(database), run_in_greenlet
+            functions = [self._store.with_session(blocking(each)) for each in (reserve, confirm, cancel)]
+            self._table = _Table(self._store, blocking(asyncio.sleep), *functions)
         else:
-            self._store = _open_async_store(database)
-        self._table = _Table(self._store, asyncio.sleep, reserve, confirm, cancel)
+            self._store, self._run = _open_async_store(database), run_async
+            self._table = _Table(self._store, asyncio.sleep, reserve, confirm, cancel)
 
     async def close(self) -> None:
         """Closes the connections to the database. Those of an engine stay in its pool."""
-        await self._store.close()
+        await self._run(self._table.close())
 
     async def prepare(self, branch: Branch) -> Done | ReadOnly | None:
         """See `ResourceManager`."""
-        return await run_async(self._table.answer(_rules.on_prepare, branch))
+        return await self._run(self._table.answer(_rules.on_prepare, branch))
 
     async def commit(self, branch: Branch) -> Settled | None:
         """See `ResourceManager`."""
-        return await run_async(self._table.answer(_rules.on_commit, branch))
+        return await self._run(self._table.answer(_rules.on_commit, branch))
 
     async def rollback(self, branch: Branch) -> Settled | None:
         """See `ResourceManager`."""
-        return await run_async(self._table.answer(_rules.on_rollback, branch))
+        return await self._run(self._table.answer(_rules.on_rollback, branch))
 
     async def commit_one_phase(self, branch: Branch) -> Done | None:
         """See `ResourceManager`."""
-        return await run_async(self._table.commit_one_phase(branch))
+        return await self._run(self._table.commit_one_phase(branch))
 
     async def recover(self, limit: int) -> list[tuple[uuid.UUID, int]]:
         """See `ResourceManager`."""
-        return await run_async(self._table.recover(limit))
+        return await self._run(self._table.recover(limit))
 
 
 def _open_async_store(database: object) -> AsyncPostgres:
@@ -207,6 +209,9 @@ class _Table:
         self.seen = Stamp(b"", 0, 0, 0)
         """The latest stamp."""
         self._purge_at = 0
+
+    def close(self) -> Steps[None]:
+        yield self._store.close()
 
     def recover(self, limit: int) -> Steps[list[tuple[uuid.UUID, int]]]:
         return [(uuid.UUID(bytes=bytes(xid)), number) for xid, number in (yield self._store.in_doubt(limit))]

@@ -6,8 +6,7 @@ The records and the session share one connection. For asyncio, the same blocking
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterator
 from importlib import import_module
 from typing import Any, Literal
 
@@ -16,7 +15,7 @@ from .._adapters._sqlalchemy import intercept_commit
 from .._db._drivers import Driver, Result, error_number, libraries, number_placeholders, type_name
 from .._db._errors import is_lost_connection
 from .._db._patches import Patches
-from .._rpc._calls import Steps, run, run_async
+from .._rpc._calls import Steps, run
 from .._services._pools._table_functions import OF_TABLE, in_table_function
 from .._transaction._scope import in_scope
 from ..contract import Branch, Refusal
@@ -212,7 +211,15 @@ class EngineStore:
 
     def with_session(self, function: Function) -> Function:
         """Makes a function of the service one that takes the result of `transaction`."""
-        return lambda call, branch: run(_run_function(lambda method: method(), function, call, branch))
+
+        def run_function(call: _Call, branch: Branch) -> Any:
+            session = call.session()
+            with in_table_function(call.statements.connection):
+                answer = function(session, branch)
+            call.end_function()
+            return answer
+
+        return run_function
 
 
 class _PostgresEngine(EngineStore, PostgresRecords):
@@ -275,41 +282,22 @@ def open_engine_store(database: object) -> EngineStore:
     return store
 
 
-class AsyncEngineStore:
-    """Has the methods of the blocking store as coroutines. The constructor may run without an event loop."""
-
-    def __init__(self, database: object):
-        store = self._store = _store_for(_Source(database, is_async=True))
-        spawn = self._spawn = import_module("sqlalchemy.util").greenlet_spawn
-        self.guard, self.is_conflict, self.refusal = store.guard, store.is_conflict, store.refusal
-        for name in ("lock", "save", "lock_stamp", "save_stamp", "purge", "in_doubt", "records", "horizon", "close"):
-            setattr(self, name, partial(spawn, getattr(store, name)))
-
-    @contextlib.asynccontextmanager
-    async def transaction(self) -> AsyncIterator[_Call]:
-        manager = self._store.transaction()
-        call = await self._spawn(manager.__enter__)
-        try:
-            yield call
-        except BaseException as error:
-            await self._spawn(manager.__exit__, type(error), error, error.__traceback__)
-            raise
-        await self._spawn(manager.__exit__, None, None, None)
-
-    def with_session(self, function: Function) -> Callable[[_Call, Branch], Awaitable[Any]]:
-        """See `EngineStore`."""
-        return lambda call, branch: run_async(_run_function(self._spawn, function, call, branch))
+def open_async_engine_store(database: object) -> EngineStore:
+    """It needs no event loop. The store works only within `run_in_greenlet`."""
+    return _store_for(_Source(database, is_async=True))
 
 
-def _run_function(
-    spawn: Callable[[Callable[[], Any]], Any], function: Function, call: _Call, branch: Branch
-) -> Steps[Any]:
-    """`spawn` runs a method that blocks."""
-    session = yield spawn(call.session)
-    with in_table_function(call.statements.connection):
-        answer = yield function(session, branch)
-    yield spawn(call.end_function)
-    return answer
+async def run_in_greenlet[T](steps: Steps[T]) -> T:
+    """Runs blocking steps in the event loop, as SQLAlchemy runs its own code."""
+    result: T = await import_module("sqlalchemy.util").greenlet_spawn(run, steps)
+    return result
+
+
+def blocking(function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+    """Makes a coroutine function one that those steps can call."""
+    util = import_module("sqlalchemy.util")
+    wait = getattr(util, "await_", None) or util.await_only
+    return lambda *arguments: wait(function(*arguments))
 
 
 def _driver_error(error: Exception) -> Exception:
