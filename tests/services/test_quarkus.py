@@ -38,6 +38,10 @@ def jdbc_url(database, port=None):
     return f"jdbc:{product}://127.0.0.1:{port or port_of(database)}/{database.resource}"
 
 
+def reactive_url(database):
+    return jdbc_url(database).removeprefix("jdbc:")
+
+
 def start(stack, properties=None, database=orders, nodes=None):
     """The application has a persistence unit in PostgreSQL, and one in MariaDB."""
     second = {
@@ -90,6 +94,9 @@ class OneApplication(QuarkusCase):
                 "quarkus.datasource.mariadb.jdbc.max-size": "2",
                 "quarkus.datasource.mariadb.jdbc.acquisition-timeout": "1s",
                 "quarkus.datasource.alone.jdbc.url": jdbc_url(stock) + "?user=postgres",
+                "quarkus.datasource.alone.reactive.url": reactive_url(stock),
+                "quarkus.datasource.reactive.url": reactive_url(orders),
+                "verdict.datasource.allow-reactive": "true",
             },
         )
         cls.service = shop.program("quarkus", stock)
@@ -203,6 +210,24 @@ class OneApplication(QuarkusCase):
             self.assert_aborted(caller.begin(*steps, {"fail": "too late"}), tag, "too late")
             self.assert_committed(caller.begin(*steps), tag, {caller: 1, service: 1})
 
+    def test_a_plain_client_joins(self):
+        work = call(self.service.http, write(self.tag)) | {"plain": True}
+        self.assert_aborted(self.app.begin(write(self.tag), work, {"fail": "too late"}), self.tag, "too late")
+        # This client throws nothing for an error status.
+        failing = call(self.service.http, write(self.tag), {"status": 500}) | {"plain": True}
+        self.assert_aborted(self.app.begin(write(self.tag), failing), self.tag)
+        self.assert_committed(self.app.begin(write(self.tag), work), self.tag, {self.app: 1, self.service: 1})
+        self.app.begin({"outside": [work]}, {"fail": "too late"})
+        self.assertEqual(stock.lines(self.tag), 2)
+
+    def test_a_listed_grpc_client_is_refused_within_a_transaction(self):
+        for client in ("netty", "vertx"):
+            reply = self.app.begin(write(self.tag), {"grpc": client, "catch": True})
+            self.assert_aborted(reply, self.tag, "use a REST client")
+        # No server has the clients' port, so a call that is sent fails with UNAVAILABLE.
+        self.assert_aborted(self.app.begin({"grpc": "unlisted"}), self.tag, "UNAVAILABLE")
+        self.assert_aborted(self.app.begin({"outside": [{"grpc": "netty"}]}), self.tag, "UNAVAILABLE")
+
     def test_an_open_circuit_breaker_aborts(self):
         replies = [self.app.begin(write(self.tag), {"guarded": []}) for _ in range(3)]
         self.assert_aborted(replies[0], self.tag, "could not connect")
@@ -266,6 +291,11 @@ class Starts(QuarkusCase):
             "quarkus.datasource.mysql.jdbc.additional-jdbc-properties.sslMod": "REQUIRED",
         }
         self.assert_refused(misspelt, "sslMod")
+
+    def test_a_reactive_pool_stops_the_start(self):
+        # OneApplication starts with each of the two properties that accept such a pool.
+        pool = {"quarkus.datasource.reactive.url": reactive_url(orders)}
+        self.assert_refused(pool, "verdict.datasource.allow-reactive=true")
 
     def test_a_service_that_does_not_join_refuses_before_any_work(self):
         service = start(self.stack, {"verdict.join-http-calls": "false"}, stock)

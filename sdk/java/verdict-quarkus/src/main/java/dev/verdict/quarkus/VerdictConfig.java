@@ -88,5 +88,9 @@ public interface VerdictConfig {
         /** Makes the commit of an unwrapped connection fail in PostgreSQL. */
         @WithDefault("false")
         boolean guardCommit();
+
+        /** Accepts a reactive pool, whose work stays outside of transactions. */
+        @WithDefault("false")
+        boolean allowReactive();
     }
 }

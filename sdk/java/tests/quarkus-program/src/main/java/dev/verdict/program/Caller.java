@@ -1,10 +1,17 @@
 package dev.verdict.program;
 
+import grpc.health.v1.HealthGrpc;
+import grpc.health.v1.HealthOuterClass.HealthCheckRequest;
+import io.grpc.Channel;
+import io.quarkus.grpc.GrpcClient;
 import io.quarkus.rest.client.reactive.QuarkusRestClientBuilder;
 import jakarta.inject.Inject;
 import jakarta.inject.Singleton;
 import jakarta.ws.rs.POST;
 import jakarta.ws.rs.Path;
+import jakarta.ws.rs.client.Client;
+import jakarta.ws.rs.client.ClientBuilder;
+import jakarta.ws.rs.client.Entity;
 import java.net.URI;
 import java.util.List;
 import java.util.Map;
@@ -20,6 +27,7 @@ import org.eclipse.microprofile.rest.client.inject.RestClient;
 @Singleton
 public class Caller {
     private static final int DEFAULT_TIMEOUT_MS = 80_000;
+    private static final Client PLAIN = ClientBuilder.newClient();
 
     public record Body(List<Step> steps) {
     }
@@ -48,11 +56,21 @@ public class Caller {
     @Inject
     @RestClient
     Guarded guarded;
+    @GrpcClient("netty")
+    Channel netty;
+    @GrpcClient("vertx")
+    Channel vertx;
+    @GrpcClient("unlisted")
+    Channel unlisted;
     private final Map<Target, Service> clients = new ConcurrentHashMap<>();
 
     void call(Step step) {
         if (step.guarded() != null) {
             guarded.run(new Body(step.guarded()));
+            return;
+        }
+        if (step.isPlain()) {
+            PLAIN.target(step.call()).request().post(Entity.json(new Body(step.steps()))).close();
             return;
         }
         Target target = new Target(step.call(), Objects.requireNonNullElse(step.timeoutMs(), DEFAULT_TIMEOUT_MS));
@@ -66,6 +84,11 @@ public class Caller {
                 }
             }
         }
+    }
+
+    void checkHealth(String client) {
+        Channel channel = Map.of("netty", netty, "vertx", vertx, "unlisted", unlisted).get(client);
+        HealthGrpc.newBlockingStub(channel).check(HealthCheckRequest.getDefaultInstance());
     }
 
     private static Service newClient(Target target) {

@@ -11,9 +11,12 @@ import java.util.List;
  * @param debit persists an entity with this tag in PostgreSQL, and {@code credit} one in MariaDB
  * @param event fires this text, for the transactional observers
  * @param independent runs these steps with REQUIRES_NEW, and {@code parallel} in a managed executor
+ * @param outside runs these steps without a transaction
  * @param early runs this statement on a connection from before the transaction
  * @param foreign enlists a connection to this JDBC URL in Narayana, and runs the step's {@code sql} there
  * @param guarded sends these steps through the client that has a circuit breaker
+ * @param plain makes the step's {@code call} with a plain client of Jakarta REST
+ * @param grpc checks a service's health through the gRPC client with this name
  */
 @JsonInclude(JsonInclude.Include.NON_DEFAULT)
 public record Step(
@@ -35,7 +38,10 @@ public record Step(
         String event,
         List<Step> independent,
         List<Step> parallel,
+        List<Step> outside,
         String early,
         String foreign,
-        List<Step> guarded) {
+        List<Step> guarded,
+        @JsonProperty("plain") boolean isPlain,
+        String grpc) {
 }

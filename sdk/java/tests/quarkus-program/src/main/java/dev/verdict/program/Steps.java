@@ -99,10 +99,14 @@ public class Steps {
             runInTransaction(Objects.requireNonNullElse(step.local(), step.atomic()));
         } else if (step.independent() != null) {
             runIndependently(step.independent());
+        } else if (step.outside() != null) {
+            QuarkusTransaction.suspendingExisting().run(() -> run(step.outside()));
         } else if (step.parallel() != null) {
             executor.runAsync(() -> run(step.parallel())).join();
         } else if (step.call() != null || step.guarded() != null) {
             caller.call(step);
+        } else if (step.grpc() != null) {
+            caller.checkHealth(step.grpc());
         } else if (step.sleepMs() != null) {
             Thread.sleep(step.sleepMs());
         } else if (step.status() != null) {

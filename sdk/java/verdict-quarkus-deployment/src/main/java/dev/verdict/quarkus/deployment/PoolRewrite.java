@@ -10,17 +10,15 @@ import org.objectweb.asm.Type;
  * Turns {@code new DataSource(settings, listeners)} in Quarkus into {@code new PoolRequest(settings,
  * listeners).open(name)}. Quarkus has no hook between its settings and the interceptors and traces of a pool.
  */
-final class PoolRewrite extends ClassVisitor {
+final class PoolRewrite extends Rewrite {
     static final String CLASS = "io.quarkus.agroal.runtime.DataSources";
     private static final String POOL = "io/agroal/pool/DataSource";
     private static final String REQUEST = Type.getInternalName(PoolRequest.class);
     /** The variable of the method's first parameter. */
     private static final int NAME = 1;
 
-    private int rewritten;
-
     PoolRewrite(ClassVisitor next) {
-        super(Opcodes.ASM9, next);
+        super(next);
     }
 
     @Override
@@ -45,17 +43,8 @@ final class PoolRewrite extends ClassVisitor {
                 super.visitVarInsn(Opcodes.ALOAD, NAME);
                 super.visitMethodInsn(Opcodes.INVOKEVIRTUAL, REQUEST, "open",
                         "(Ljava/lang/String;)Lio/agroal/api/AgroalDataSource;", false);
-                rewritten++;
+                countChange();
             }
         };
-    }
-
-    /** With its own pools, the application would commit without Verdict. */
-    @Override
-    public void visitEnd() {
-        if (rewritten != 1) {
-            throw new IllegalStateException("verdict-quarkus does not support this version of Quarkus");
-        }
-        super.visitEnd();
     }
 }

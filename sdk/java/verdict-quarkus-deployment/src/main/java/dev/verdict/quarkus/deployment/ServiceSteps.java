@@ -12,7 +12,10 @@ import io.quarkus.deployment.annotations.BuildProducer;
 import io.quarkus.deployment.annotations.BuildStep;
 import io.quarkus.deployment.annotations.Consume;
 import io.quarkus.deployment.annotations.ExecutionTime;
+import io.quarkus.deployment.annotations.Produce;
 import io.quarkus.deployment.annotations.Record;
+import io.quarkus.deployment.builditem.BytecodeTransformerBuildItem;
+import io.quarkus.deployment.builditem.ServiceStartBuildItem;
 import io.quarkus.resteasy.reactive.server.spi.MethodScannerBuildItem;
 import java.util.List;
 import java.util.Map;
@@ -44,6 +47,18 @@ public class ServiceSteps {
     }
 
     @BuildStep
+    void clients(Capabilities capabilities, BuildProducer<BytecodeTransformerBuildItem> rewrites) {
+        if (capabilities.isPresent(Capability.REST_CLIENT_REACTIVE)) {
+            rewrites.produce(new BytecodeTransformerBuildItem(ClientRewrite.CLASS,
+                    (_, next) -> new ClientRewrite(next)));
+        }
+        if (capabilities.isPresent(Capability.GRPC)) {
+            rewrites.produce(new BytecodeTransformerBuildItem(ChannelRewrite.CLASS,
+                    (_, next) -> new ChannelRewrite(next)));
+        }
+    }
+
+    @BuildStep
     AdditionalBeanBuildItem interceptor() {
         return new AdditionalBeanBuildItem(UnsentCalls.class, UnsentCalls.Watched.class);
     }
@@ -66,6 +81,7 @@ public class ServiceSteps {
     @BuildStep
     @Record(ExecutionTime.RUNTIME_INIT)
     @Consume(SyntheticBeansRuntimeInitBuildItem.class)
+    @Produce(ServiceStartBuildItem.class)
     void checkLibraries(VerdictRecorder recorder, Capabilities capabilities) {
         recorder.checkLibraries(capabilities.isPresent(Capability.RESTEASY_REACTIVE),
                 capabilities.isPresent(Capability.REST_CLIENT_REACTIVE));

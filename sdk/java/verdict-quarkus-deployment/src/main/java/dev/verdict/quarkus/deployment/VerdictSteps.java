@@ -47,7 +47,7 @@ public class VerdictSteps {
     @BuildStep
     @Record(ExecutionTime.RUNTIME_INIT)
     @Produce(NarayanaInitBuildItem.class)
-    void log(VerdictRecorder recorder) {
-        recorder.replaceNarayanasLog();
+    void prepare(VerdictRecorder recorder) {
+        recorder.prepareForTransactions();
     }
 }

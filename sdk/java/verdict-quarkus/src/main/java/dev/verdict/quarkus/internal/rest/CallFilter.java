@@ -2,6 +2,7 @@ package dev.verdict.quarkus.internal.rest;
 
 import dev.verdict.jta.OutgoingCall;
 import dev.verdict.jta.internal.ServiceNames;
+import dev.verdict.quarkus.internal.ListedServices;
 import dev.verdict.quarkus.internal.NarayanaHost;
 import dev.verdict.quarkus.internal.OnlyResource;
 import io.quarkus.arc.Arc;
@@ -24,34 +25,34 @@ import org.jboss.resteasy.reactive.client.spi.ResteasyReactiveClientResponseFilt
 final class CallFilter implements ClientRequestFilter, ResteasyReactiveClientResponseFilter {
     private static final String EXCHANGE = Exchange.class.getName();
 
-    private final NarayanaHost host = Arc.container().select(NarayanaHost.class).get();
     private final Class<?> client;
-    private final List<String> services;
-    private final boolean isListedByKey;
 
-    CallFilter(Class<?> client, List<String> services) {
+    CallFilter(Class<?> client) {
         this.client = client;
-        this.services = services;
-        RegisterRestClient registered = client.getAnnotation(RegisterRestClient.class);
-        isListedByKey = registered != null && services.contains(registered.configKey());
-        if (isListedByKey) {
+        if (isListedByKey()) {
             UnsentCalls.watch(client);
         }
+    }
+
+    private boolean isListedByKey() {
+        RegisterRestClient registered = client.getAnnotation(RegisterRestClient.class);
+        return registered != null && ListedServices.hasClient(registered.configKey());
     }
 
     @Override
     public void filter(ClientRequestContext request) {
         String service = ServiceNames.authority(request.getUri().toString());
-        if (!isListedByKey && !ServiceNames.isListed(services, service)) {
+        if (!isListedByKey() && !ListedServices.hasAddress(service)) {
             return;
         }
         UnsentCalls.watch(client);
+        NarayanaHost host = Arc.container().select(NarayanaHost.class).get();
         Optional<OnlyResource> transaction = host.current();
         if (transaction.isEmpty()) {
             return;
         }
         transaction.get().recordReplies();
-        OutgoingCall call = begin(service, request);
+        OutgoingCall call = begin(host, service, request);
         call.headers().forEach(request.getHeaders()::putSingle);
         RestClientRequestContext context = ((ClientRequestContextImpl) request).getRestClientRequestContext();
         Exchange exchange = new Exchange(call, context);
@@ -79,7 +80,7 @@ final class CallFilter implements ClientRequestFilter, ResteasyReactiveClientRes
                         .runOnContext(_ -> problem.ifPresentOrElse(request::resume, request::resume)));
     }
 
-    private OutgoingCall begin(String service, ClientRequestContext request) {
+    private static OutgoingCall begin(NarayanaHost host, String service, ClientRequestContext request) {
         List<Object> identity = Arrays.asList(request.getMethod(), request.getUri(), request.getEntity());
         try {
             return OutgoingCall.begin(host.manager(), service, identity).orElseThrow();
