@@ -3,7 +3,7 @@
 import { hasMethod, kindOf } from "../core/shapes.js";
 import { connectMysql, isMysqlPool } from "./drivers/mysql2.js";
 import { connectPostgres, isPostgresPool } from "./drivers/pg.js";
-import type { ConnectionSource } from "./orm.js";
+import type { BlockMethods, ConnectionSource } from "./orm.js";
 
 export interface Drizzle {
   /** With mysql2 it may have callbacks. The session then has its form with promises. */
@@ -13,6 +13,10 @@ export interface Drizzle {
 
 export function isDrizzle(db: unknown): db is Drizzle {
   return hasMethod(db, "$with");
+}
+
+export function drizzleBlocks({ session }: Drizzle): BlockMethods {
+  return { instance: session!, names: ["transaction"] };
 }
 
 export function drizzleSource({ session }: Drizzle): ConnectionSource & { pool: object } {

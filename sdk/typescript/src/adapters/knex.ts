@@ -6,7 +6,7 @@ import type { Lease } from "../db/lease.js";
 import type { Dialect } from "../guards/statements.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { keepPostgresAlive } from "./drivers/pg.js";
-import type { ConnectionSource, Lend, Lent, OutsideConnections } from "./orm.js";
+import type { BlockMethods, ConnectionSource, Lend, Lent, OutsideConnections } from "./orm.js";
 
 const KNEX: Library = { name: "Knex", versions: "3" };
 const DIALECTS: Record<string, Dialect> = { pg: "postgres", mysql2: "mysql" };
@@ -22,6 +22,7 @@ interface Connection {
 }
 
 interface Pool {
+  max?: number;
   acquire(): { promise: Promise<object> };
   release(connection: object): boolean;
 }
@@ -60,6 +61,10 @@ export function knexSharedPart({ client }: Knex): object | undefined {
   return firstPools.get(client.pool) ?? client.config.connectionPool;
 }
 
+export function knexBlocks({ client }: Knex): BlockMethods {
+  return { instance: client, names: ["transaction"] };
+}
+
 export function knexSource({ client, isTransaction }: Knex): ConnectionSource {
   if (isTransaction) throw new TypeError("a transaction of Knex cannot join: pass the instance that has begun it");
   const dialect = knexDialect(client.driverName);
@@ -73,7 +78,7 @@ export function knexSource({ client, isTransaction }: Knex): ConnectionSource {
       else close(core);
       void client.releaseConnection(core);
     };
-    return { connection, end };
+    return { connection, end, poolSize: client.pool?.max };
   }
   return { dialect, connect };
 }

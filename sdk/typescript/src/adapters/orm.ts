@@ -12,6 +12,13 @@ export interface ConnectionSource {
   connect: Connect<object>;
 }
 
+/** The methods that run a transaction of the library, and the application's functions or hooks within it. */
+export interface BlockMethods {
+  /** An object of the class that has them. */
+  instance: object;
+  names: string[];
+}
+
 /** The pool and the connection behind an object of an ORM. */
 export interface OrmHandle extends ConnectionSource {
   name: "TypeORM" | "Sequelize" | "Prisma";

@@ -3,9 +3,10 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { type Library, hasMethod, kindOf, requireMembers, unsupportedVersion } from "../core/shapes.js";
 import type { MysqlPool, PostgresPool } from "../db/lease.js";
+import { currentBlock } from "../guards/blocks.js";
 import { connectMysql } from "./drivers/mysql2.js";
 import { connectPostgres } from "./drivers/pg.js";
-import { type OpenBranch, type OrmHandle, dialectOf } from "./orm.js";
+import { type BlockMethods, type CurrentTransaction, type OpenBranch, type OrmHandle, dialectOf } from "./orm.js";
 
 interface AdapterTransaction {
   client: object;
@@ -96,18 +97,23 @@ interface DataLoader {
   request(query: unknown): Promise<unknown>;
 }
 
+export function prismaBlocks(prisma: object): BlockMethods {
+  return { instance: prisma, names: ["$transaction"] };
+}
+
 /** Takes a client that is connected. */
-export function joinPrisma(prisma: object, joinPool: (pool: object) => object, currentTransaction: () => object | undefined): void {
+export function joinPrisma(prisma: object, joinPool: (pool: object) => object, currentTransaction: CurrentTransaction): void {
   requireMembers(PRISMA, prisma, ["_requestHandler.dataloader.request", "_requestHandler.dataloader.options"]);
   const { _engine: engine, _requestHandler: handler } = prisma as Prisma & { _requestHandler: { dataloader: DataLoader } };
   replacePool(Object.assign(clients.get(engine)!, { joinPool }));
-  // Prisma sends the batches of one tick in the context of the first, so each transaction needs a loader of its own.
+  // Prisma sends the batches of one tick in the context of the first, so each transaction and each block needs a loader of its own.
   const { dataloader } = handler;
   const [plain, loaders] = [dataloader.request.bind(dataloader), new WeakMap<object, DataLoader>()];
   const Loader = dataloader.constructor as new (options: object) => DataLoader;
   dataloader.request = (query) => {
-    const scope = currentTransaction();
-    if (!scope) return plain(query);
+    const [owner, block] = [currentTransaction(), currentBlock()];
+    if (!owner) return plain(query);
+    const scope = block?.owner === owner ? block : owner;
     if (!loaders.has(scope)) loaders.set(scope, new Loader(dataloader.options));
     return loaders.get(scope)!.request(query);
   };

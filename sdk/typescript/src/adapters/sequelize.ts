@@ -7,8 +7,8 @@ import type { Guard } from "../guards/guard.js";
 import { keepMysqlAlive } from "./drivers/mysql2.js";
 import { keepPostgresAlive } from "./drivers/pg.js";
 import {
-  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, type OutsideConnections, dialectOf,
-  refuseAfterCommit, refuseOuterContext,
+  type BlockMethods, type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle,
+  type OutsideConnections, dialectOf, refuseAfterCommit, refuseOuterContext,
 } from "./orm.js";
 import { type ClsSequelize, NamespaceGuard, isInNamespace } from "./sequelize-cls.js";
 
@@ -48,6 +48,8 @@ export interface Sequelize extends ClsSequelize {
     UniqueConstraintError: new (options: { message: string }) => Error;
   };
   connectionManager: {
+    /** With replication, `write` is the pool of the primary. */
+    pool?: { maxSize?: number; write?: { maxSize?: number } };
     getConnection(options: object): Promise<object>;
     releaseConnection(connection: object): void;
     destroyConnection(connection: object): Promise<void>;
@@ -96,7 +98,7 @@ function sequelizeHandle(sequelize: Sequelize, transaction?: OwnTransaction): Or
         (core as { destroy?(): void }).destroy?.();
         void Promise.allSettled([pool.destroyConnection(core)]);
       };
-      return { connection, end };
+      return { connection, end, poolSize: (pool.pool?.write ?? pool.pool)?.maxSize };
     },
   };
 }
@@ -132,6 +134,10 @@ function insertWithoutFunctions(sequelize: Sequelize, isBranch: (connection: obj
       throw new sequelize.Sequelize.UniqueConstraintError({ message: "findOrCreate: the new row conflicts with an existing one" });
     }
   };
+}
+
+export function sequelizeBlocks(sequelize: object): BlockMethods {
+  return { instance: sequelize, names: ["transaction"] };
 }
 
 export function joinSequelize(sequelize: Sequelize, lend: Lend, outside: OutsideConnections, currentTransaction: CurrentTransaction): void {

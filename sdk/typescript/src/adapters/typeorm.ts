@@ -6,11 +6,11 @@ import { type Library, hasMethod, requireMembers, unsupportedVersion } from "../
 import { withPromises } from "../db/driver.js";
 import type { MysqlPoolConnection, PostgresPool } from "../db/lease.js";
 import type { Dialect } from "../guards/statements.js";
-import { keepMysqlAlive } from "./drivers/mysql2.js";
+import { keepMysqlAlive, mysqlPoolSize } from "./drivers/mysql2.js";
 import { connectPostgres } from "./drivers/pg.js";
 import {
-  type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle, type OutsideConnections, dialectOf,
-  refuseAfterCommit, refuseOuterContext,
+  type BlockMethods, type CurrentTransaction, type Lend, type Lent, type OpenBranch, type OrmBranch, type OrmHandle,
+  type OutsideConnections, dialectOf, refuseAfterCommit, refuseOuterContext,
 } from "./orm.js";
 import { allowLocks } from "./typeorm-locks.js";
 import { pinRepositories, runnerInContext } from "./typeorm-transactional.js";
@@ -36,7 +36,7 @@ interface QueryRunner<Manager> {
 
 interface TypeOrmSource {
   options: { type: string };
-  driver: { master?: PostgresPool; obtainMasterConnection(): Promise<MysqlPoolConnection> };
+  driver: { master?: PostgresPool; pool?: object; obtainMasterConnection(): Promise<MysqlPoolConnection> };
 }
 
 interface TypeOrmManager {
@@ -81,7 +81,7 @@ function typeOrmHandle(manager: TypeOrmManager): OrmHandle {
       }
       const connection = withPromises(core);
       keepMysqlAlive(connection);
-      return { connection, end: (isClean) => (isClean ? core.release() : core.destroy()) };
+      return { connection, end: (isClean) => (isClean ? core.release() : core.destroy()), poolSize: mysqlPoolSize(driver.pool ?? {}) };
     },
   };
 }
@@ -97,6 +97,11 @@ export async function probeTypeOrm(dataSource: { createQueryRunner(): unknown })
   if (taken === databaseConnection) return;
   await runner.release();
   throw unsupportedVersion(TYPEORM, "its query runner ignores databaseConnection");
+}
+
+/** Data sources and repositories call these methods of their manager. The last four run subscribers within their transaction. */
+export function typeOrmBlocks(dataSource: object): BlockMethods {
+  return { instance: (dataSource as { manager: object }).manager, names: ["transaction", "save", "remove", "softRemove", "recover"] };
 }
 
 export function joinTypeOrm(

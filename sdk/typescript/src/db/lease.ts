@@ -24,6 +24,8 @@ export interface Lease<Connection> {
   connection: Connection;
   /** Returns a clean connection to its pool, and closes any other. */
   end(isClean: boolean): void;
+  /** How many connections its pool opens at most, if the library shows that. */
+  poolSize?: number;
 }
 
 export type Connect<Connection> = () => Promise<Lease<Connection>>;

@@ -13,7 +13,8 @@ import { type Awaitable, NeededCalls } from "../core/awaited.js";
 import { messageOf } from "../core/report.js";
 import { hasMethod } from "../core/shapes.js";
 import { DEADLOCK, explainImplicitCommit, hasErrno } from "../db/mysql-server.js";
-import { Borrowers } from "./borrowers.js";
+import { currentBlock } from "./blocks.js";
+import { Borrowers, type Statement } from "./borrowers.js";
 import {
   type IsolationLevel, type Modes, SET_LEVEL_EARLIER, TOO_LATE, explainLateModes, includesModes, mayInherit, readModes, writeModes,
 } from "./modes.js";
@@ -29,7 +30,18 @@ type Methods = Record<string | symbol, (...values: unknown[]) => unknown>;
  */
 export type Restart = (settings: string[]) => Promise<unknown>;
 
-const SAVEPOINT = "SAVEPOINT verdict_nested";
+/** A library's transaction that is open. */
+interface Nested {
+  borrower: object;
+  outer: Nested | undefined;
+  /** From 1. */
+  depth: number;
+  isFirst: boolean;
+  mayStayOpen: boolean;
+  hasModes: boolean;
+  lastError?: string;
+}
+
 /** Takes no snapshot, and fails in a transaction that has failed. */
 const POSTGRES_NO_OP = "SET LOCAL verdict.nested = 'first'";
 const MYSQL_NO_OP = "DO 0";
@@ -42,6 +54,9 @@ const OWNERS_METHODS = ["release", "end", "destroy", "close", "reset", "changeUs
 const MAX_ERRORS = 16;
 
 const guards = new WeakMap<object, Guard<object>>();
+
+/** In MariaDB and MySQL, a savepoint replaces an earlier one with its name. */
+const savepointAt = (depth: number) => `SAVEPOINT verdict_nested${depth > 1 ? depth : ""}`;
 
 /** Unlike SET SESSION TRANSACTION. */
 const isForNextTransaction = (setting: string) => setting.startsWith("set transaction");
@@ -69,13 +84,13 @@ export class Guard<Connection extends object> {
   readonly #tap: CommandTap | undefined;
   readonly #running = new Set<Promise<unknown>>();
   readonly #checks = new Map<Awaitable, string>();
-  readonly #borrowers = new Borrowers((fault) => this.#fail(fault), (fault) => this.veto(fault));
+  readonly #borrowers: Borrowers;
   #isOpen = true;
   #isFinishing = false;
   /** Whether a restart would lose nothing. */
   #isEmpty: boolean;
-  /** The library's transaction that is open. */
-  #nested: { isFirst: boolean; mayStayOpen: boolean; hasModes: boolean; lastError?: string } | undefined;
+  /** The innermost one. */
+  #nested: Nested | undefined;
   /** The SET TRANSACTION statements that a restart has to repeat. */
   #settings: string[] = [];
   /** What the branch has in place of the session's defaults. */
@@ -98,6 +113,7 @@ export class Guard<Connection extends object> {
     unwrapped: object = raw,
   ) {
     this.#raw = raw as Methods;
+    this.#borrowers = new Borrowers(owner, (fault) => this.veto(fault));
     this.#dialect = hasMethod(raw, "escapeId") ? "mysql" : "postgres";
     this.#tap = CommandTap.of(unwrapped);
     this.#isEmpty = restart !== undefined;
@@ -153,7 +169,7 @@ export class Guard<Connection extends object> {
   /** Makes the transaction that a library has just begun the branch itself, so that its COMMIT is refused. */
   adopt(): void {
     [this.#nested, this.#isEmpty] = [undefined, false];
-    this.#borrowers.passTurn();
+    this.#borrowers.passTurn(this);
   }
 
   /** Sets the level of the whole branch, which must be empty. */
@@ -240,8 +256,11 @@ export class Guard<Connection extends object> {
   }
 
   async #track(method: string, values: unknown[], borrower: object): Promise<unknown> {
-    const running = this.#run(method, values, borrower);
-    this.#borrowers.watch(borrower, running);
+    const reading = readSql(sqlOf(values[0]), this.#dialect);
+    // The branch itself may begin within a block, and must not count as that block's transaction.
+    const statement = { borrower, control: reading.control, block: borrower === this ? undefined : currentBlock() };
+    const running = this.#run(method, values, reading, statement);
+    this.#borrowers.watch(statement, running);
     this.#running.add(running);
     try {
       const result = await running;
@@ -260,9 +279,9 @@ export class Guard<Connection extends object> {
     }
   }
 
-  async #run(method: string, values: unknown[], borrower: object): Promise<unknown> {
-    const reading = readSql(sqlOf(values[0]), this.#dialect);
-    const turn = this.#borrowers.findTurn(borrower, reading.control);
+  async #run(method: string, values: unknown[], reading: Reading, statement: Statement): Promise<unknown> {
+    const { borrower } = statement;
+    const turn = this.#borrowers.findTurn(statement);
     if (turn) await turn;
     // If the restart fails, a statement that was queued behind it would commit by itself.
     while (this.#restarting) await this.#restarting;
@@ -270,12 +289,15 @@ export class Guard<Connection extends object> {
     if (reading.control === "unsupported") this.#refuseControl();
     const setting = reading.setTransaction && this.#setTransaction(reading.setTransaction, borrower);
     if (setting) return setting;
-    this.#borrowers.admit(borrower, reading.control);
+    this.#borrowers.admit(statement);
     if (reading.control) {
       try {
-        return await (reading.control === "begin" ? this.#begin(reading, values[0], borrower) : this.#end(reading.control));
+        return await (reading.control === "begin" ? this.#begin(reading, values[0], borrower) : this.#end(reading.control, borrower));
+      } catch (error) {
+        if (this.#findNested(borrower)) this.#borrowers.noteFailure(borrower);
+        throw error;
       } finally {
-        if (!this.#nested && this.#borrowers.isInTransaction(borrower)) this.#borrowers.passTurn();
+        if (!this.#findNested(borrower)) this.#borrowers.passTurn(borrower);
       }
     }
     if (values[0] === KNEX_VERSION_QUERY && this.#isEmpty && !this.#nested) {
@@ -285,6 +307,12 @@ export class Guard<Connection extends object> {
     this.#hasNewDefaults ||= Boolean(reading.setsDefaults);
     this.#isEmpty = false;
     return this.#raw[method]!(...values);
+  }
+
+  #findNested(borrower: object): Nested | undefined {
+    let nested = this.#nested;
+    while (nested && nested.borrower !== borrower) nested = nested.outer;
+    return nested;
   }
 
   /** MariaDB and MySQL refuse this statement within a transaction. Undefined if the server has to reply. */
@@ -308,26 +336,28 @@ export class Guard<Connection extends object> {
     // Knex and Drizzle pass objects, not strings. On a connection of a pool, work without its COMMIT is not kept.
     const mayStayOpen = isPostgres && typeof statement === "string" && borrower === this;
     if (this.#nested?.mayStayOpen && this.#nested.hasModes) [this.#nested, this.#isEmpty] = [undefined, false];
+    const outer = this.#nested;
     // With two at a time, the rollback of one would undo work of the other.
-    if (this.#nested) this.#fail("a nested transaction is already open: await it, or nest the next one through it");
+    if (outer?.borrower === borrower) this.#fail("a nested transaction is already open: await it, or nest the next one through it");
     if (this.#hasNewDefaults) this.#fail(`${TOO_LATE}: set those of the session when its pool connects`);
-    if (this.#hasInheritedModes && !mayInherit(this.#modes, asked)) {
+    if (!outer && this.#hasInheritedModes && !mayInherit(this.#modes, asked)) {
       this.#fail(`${TOO_LATE}: an earlier transaction has set them, so nest the next one through it, or ${SET_LEVEL_EARLIER}`);
     }
-    const [isFirst, lacksModes] = [this.#isEmpty, !includesModes(this.#modes, asked)];
+    const [isFirst, lacksModes] = [this.#isEmpty && !outer, !includesModes(this.#modes, asked)];
     if (lacksModes && !isFirst) return mayStayOpen ? this.#raw.query!(statement) : this.#fail(`${TOO_LATE}: ${SET_LEVEL_EARLIER}`);
-    this.#nested = { isFirst, mayStayOpen, hasModes: Boolean(modes) };
+    const depth = outer ? outer.depth + 1 : 1;
+    this.#nested = { borrower, outer, depth, isFirst, mayStayOpen, hasModes: Boolean(modes) };
     if (isPostgres && isFirst) {
       this.#modes = asked;
       // SET TRANSACTION would fail within a savepoint.
       return this.#raw.query!(modes ? `SET TRANSACTION ${modes}` : POSTGRES_NO_OP);
     }
     const restarted = lacksModes && this.#restartWith([...this.#settings, `set transaction ${modes}`]);
-    return (await Promise.all([restarted, this.#raw.query!(SAVEPOINT)]))[1];
+    return (await Promise.all([restarted, this.#raw.query!(savepointAt(depth))]))[1];
   }
 
-  async #end(control: "commit" | "rollback"): Promise<unknown> {
-    const [nested, isPostgres] = [this.#nested, this.#dialect === "postgres"];
+  async #end(control: "commit" | "rollback", borrower: object): Promise<unknown> {
+    const [nested, isPostgres] = [this.#findNested(borrower), this.#dialect === "postgres"];
     if (!nested) {
       if (control === "commit") this.#fail("COMMIT without a plain BEGIN: the application must not end the transaction");
       this.#fault ??= "the application rolled the transaction back itself";
@@ -339,7 +369,8 @@ export class Guard<Connection extends object> {
       [this.#nested, this.#isEmpty] = [undefined, true];
       return this.#restartWith([]);
     }
-    const statements = [...(control === "rollback" ? [`ROLLBACK TO ${SAVEPOINT}`] : []), `RELEASE ${SAVEPOINT}`];
+    const savepoint = savepointAt(nested.depth);
+    const statements = [...(control === "rollback" ? [`ROLLBACK TO ${savepoint}`] : []), `RELEASE ${savepoint}`];
     if (nested.isFirst) this.#hasInheritedModes = writeModes(this.#modes) !== "";
     let result: unknown;
     this.#isEmpty = false;
@@ -352,7 +383,7 @@ export class Guard<Connection extends object> {
         throw hasErrno(this.lastError, DEADLOCK) ? this.lastError : error;
       }
     }
-    this.#nested = undefined;
+    this.#nested = nested.outer;
     return result;
   }
 

@@ -1,17 +1,32 @@
 /**
  * The wait for a connection of a full pool. Transactions that hold all its connections may each wait for a further one, and no
- * database sees that circle. So a transaction that can no longer commit stops waiting, and gives its own connections back.
+ * database sees that circle. So the wait ends in such a deadlock, and if the transaction can no longer commit.
  */
 
 import type { Connect, Lease } from "../db/lease.js";
 import type { Cluster } from "../rpc/cluster.js";
 import type { Calls } from "../services/calls.js";
+import { PoolQueue, type Wait, holdsConnection } from "./pool-queue.js";
 
 /** Only the cluster knows of a cancel. */
 const POLL_MS = 500;
 /** A shorter wait does not show that the pool is full. */
 const MIN_WAIT_MS = 100;
-const ADVICE = "an independent transaction needs a connection beside that of its caller, so enlarge the pool, or run fewer at a time";
+/** A caller may not await its independent transaction, and then ends by itself. So a circle has to last this long. */
+const DEADLOCK_MS = 3000;
+/** A circle may also run through a row lock or another process. It looks like slow work, so the limit is high. */
+const STANDSTILL_MS = 30_000;
+const ADVICE = "an independent transaction (REQUIRES_NEW) needs a connection beside that of its caller, so enlarge the pool, or run "
+  + "fewer at a time. With several pools, use them in the same order everywhere";
+
+const ENDS = {
+  timeout: "until the transaction's timeout",
+  abort: "until the transaction's abort",
+  deadlock: "because the transactions that hold them all wait for further ones",
+  standstill: `for ${STANDSTILL_MS} ms, the limit without timeoutMs for a transaction that holds up another connection`,
+};
+
+type End = keyof typeof ENDS;
 
 /** What the wait needs of a transaction. */
 export interface Waiter {
@@ -26,34 +41,60 @@ export interface Waiter {
   rollback(reason: string): Promise<unknown>;
 }
 
-type End = "timeout" | "abort";
-
 export function endWaitWith<Connection>(waiter: Waiter, resource: string, connect: Connect<Connection>): Connect<Connection> {
   return async () => {
-    const taking = connect();
-    const ended = Promise.withResolvers<End>();
-    const stopWatching = watch(waiter, ended.resolve);
-    const result: Lease<Connection> | End = await Promise.race([taking, ended.promise]).finally(stopWatching);
-    if (typeof result !== "string") return result;
-    void taking.then((late) => late.end(true), () => undefined);
-    const text = `${resource}: the pool had no free connection until the transaction's ${result}: ${ADVICE}`;
-    if (!waiter.isEnding) waiter.calls.fail({ text, isConflict: result === "timeout", isOfCall: true });
+    const queue = PoolQueue.of(connect);
+    const { promise, resolve, reject } = Promise.withResolvers<Lease<unknown> | End>();
+    const wait = queue.add(waiter, resolve, reject);
+    const stopWatching = watch(waiter, queue, wait, (end) => {
+      queue.remove(wait);
+      resolve(end);
+    });
+    let result: Lease<unknown> | End;
+    try {
+      result = await promise;
+    } finally {
+      stopWatching();
+    }
+    if (typeof result !== "string") return result as Lease<Connection>;
+    const text = `${resource}: the pool had no free connection ${ENDS[result]}: ${ADVICE}`;
+    if (!waiter.isEnding) waiter.calls.fail({ text, isConflict: mayRepeat(result, wait), isOfCall: true });
     throw new Error(text);
   };
 }
 
+/** A new attempt within a caller that keeps its connection would meet the same circle. */
+function mayRepeat(end: End, { blocked }: Wait): boolean {
+  if (end === "timeout") return true;
+  if (end === "abort") return false;
+  return !blocked.slice(1).some(holdsConnection);
+}
+
 /** Returns the function that stops it. */
-function watch(waiter: Waiter, onEnd: (end: End) => void): () => void {
+function watch(waiter: Waiter, queue: PoolQueue, wait: Wait, onEnd: (end: End) => void): () => void {
   const schedule = () => setTimeout(check, Math.max(MIN_WAIT_MS, Math.min(POLL_MS, waiter.deadline - performance.now())));
   let timer = schedule();
   function check(): void {
-    if (waiter.isEnding) return onEnd("abort");
-    if (performance.now() >= waiter.deadline) return onEnd("timeout");
+    const end = findEnd(waiter, queue, wait);
+    if (end) return onEnd(end);
     timer = schedule();
     void isAborted(waiter).then((hasAborted) => hasAborted && onEnd("abort"));
     for (let outer = waiter.enclosing; outer; outer = outer.enclosing) void freeIfAborted(outer);
   }
   return () => clearTimeout(timer);
+}
+
+function findEnd(waiter: Waiter, queue: PoolQueue, wait: Wait): End | undefined {
+  const now = performance.now();
+  if (waiter.isEnding) return "abort";
+  if (now >= waiter.deadline) return "timeout";
+  // The end of this wait would free no connection.
+  if (!wait.blocked.some(holdsConnection)) return undefined;
+  const stillMs = now - Math.max(wait.since, queue.movedAt);
+  if (stillMs < DEADLOCK_MS) return undefined;
+  if (queue.electVictim(wait, now - DEADLOCK_MS)) return "deadlock";
+  if (waiter.deadline < Infinity) return undefined;
+  return stillMs >= STANDSTILL_MS ? "standstill" : undefined;
 }
 
 /** It would keep its connections until the independent transaction returns, and that one may still commit. */

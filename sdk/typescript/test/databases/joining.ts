@@ -186,6 +186,53 @@ async function checkLevels(url: string, { save, locally }: Library): Promise<voi
   assert.deepEqual(await saved(url, tag), ["a", "b", "c", "d", "e", "e2"]);
 }
 
+async function checkOuterClient(url: string, { save, locally }: Library): Promise<void> {
+  const tag = randomUUID();
+  const write = (name: string) => locally(async (inner) => inner(tag + name));
+  const undone = (work: () => Promise<unknown>) => assert.rejects(locally(() => work().then(fail)), /changed/);
+  await client.atomic(async () => {
+    await undone(() => write("first"));
+    await locally(async (inner) => {
+      await save(`${tag}a`);
+      await Promise.all([write("b"), locally(() => write("c"))]);
+      await undone(() => write("deep"));
+      await inner(`${tag}d`);
+    });
+    await undone(async () => save(`${tag}plain`));
+    // One that runs beside the open transaction is no part of it, even if it begins while that one pauses.
+    const isOpen = Promise.withResolvers<void>();
+    await Promise.all([
+      undone(() => write("paused").then(() => isOpen.resolve()).then(() => sleep(30))), isOpen.promise.then(() => write("e")),
+    ]);
+    const hasRolledBack = Promise.withResolvers<void>();
+    let secondHalf!: Promise<unknown>;
+    await undone(async () => {
+      await write("half");
+      secondHalf = hasRolledBack.promise.then(() => save(`${tag}late`));
+    });
+    hasRolledBack.resolve();
+    await assert.rejects(secondHalf, mentions("has rolled back"));
+    let writes: Promise<unknown>[] = [];
+    await assert.rejects(locally(() => Promise.all((writes = ["x", "z".repeat(50), "y"].map(write)))), mentions("too long"));
+    await Promise.allSettled(writes);
+  });
+  assert.deepEqual(await saved(url, tag), ["a", "b", "c", "d", "e"]);
+}
+
+async function checkLateWork(url: string, { save, locally }: Library): Promise<void> {
+  const tag = randomUUID();
+  for (const enter of [(work: () => Promise<unknown>) => work(), asService]) {
+    const ended = Promise.withResolvers<void>();
+    let late: Promise<unknown>[] = [];
+    await client.atomic(() => enter(async () => {
+      late = [ended.promise.then(() => save(tag)), ended.promise.then(() => locally(async (inner) => inner(tag)))];
+    }));
+    ended.resolve();
+    await Promise.all(late.map((each) => assert.rejects(each, mentions("accepts no more work: await it"))));
+  }
+  assert.deepEqual(await saved(url, tag), []);
+}
+
 async function checkUnawaitedWork(url: string, { save }: Library): Promise<void> {
   const otherUrl = url === bankUrl ? shopUrl : bankUrl;
   const other = openDriver(otherUrl);
@@ -267,10 +314,14 @@ for (const url of [bankUrl, shopUrl]) {
       test(`${name} keeps to the bounds of a transaction`, async (context) => {
         const library = await open(url);
         await context.test("work that nobody awaits aborts", () => checkUnawaitedWork(url, library));
+        await context.test("work that begins after the end is refused", () => checkLateWork(url, library));
         await context.test("a transaction that began earlier is refused", () => checkEarlierTransaction(url, library));
         await context.test("the outbox and the inbox join", () => checkEvents(url, library));
         await context.test("the timeout ends the wait for a full pool", () => checkFullPool(url, library, name === "Prisma" ? 2 : 1));
       });
+    }
+    for (const name of ["Knex", "Drizzle", "Prisma", "TypeORM", "Sequelize"] as const) {
+      test(`the outer client of ${name} works within its transaction`, async () => checkOuterClient(url, await libraries[name](url)));
     }
     if (url === shopUrl) test("Sequelize joins over mariadb", async () => checkLibrary(url, await openSequelize(url, "mariadb")));
     const { save, locally } = openDriver(url);
@@ -362,6 +413,13 @@ for (const url of [bankUrl, shopUrl]) {
       assert.deepEqual(await saved(url, tag), ["a"]);
     });
 
+    test("a subscriber of TypeORM saves through the outer client", async () => {
+      const [typeOrm, tag] = [await openTypeOrm(url), randomUUID()];
+      typeOrm.orm.subscribers.push({ afterInsert: async ({ entity }) => entity.name === `${tag}a` && typeOrm.save(`${tag}b`) });
+      await client.atomic(() => typeOrm.save(`${tag}a`), { isolationLevel: "SERIALIZABLE" });
+      assert.deepEqual(await saved(url, tag), ["a", "b"]);
+    });
+
     test("hooks after a commit are refused", async () => {
       const [typeOrm, sequelize] = [await openTypeOrm(url), await openSequelize(url)];
       typeOrm.orm.subscribers.push({ afterTransactionCommit: () => assert.fail("too early") });
@@ -390,18 +448,6 @@ for (const url of [bankUrl, shopUrl]) {
         await session.query(insert(`${tag}b`));
       })));
       assert.deepEqual(await saved(url, tag), ["a", "b"]);
-    });
-
-    test("work after the end is refused", async () => {
-      const tag = randomUUID();
-      for (const enter of [(work: () => Promise<unknown>) => work(), asService]) {
-        let end!: () => void;
-        let late!: Promise<unknown>;
-        await client.atomic(() => enter(async () => void (late = new Promise<void>((resolve) => (end = resolve)).then(() => save(tag)))));
-        end();
-        await assert.rejects(late, /accepts no more/);
-      }
-      assert.deepEqual(await saved(url, tag), []);
     });
   });
 }
@@ -485,4 +531,96 @@ describe("a transaction within another", LIMIT, () => {
     for (const way of ways) await assert.rejects(client.atomic(way), /independent: true/);
     await assert.rejects(client.atomic(() => client.atomic((inner) => inner.commit())), /only its first caller/);
   });
+});
+
+/** Returns a function whose calls resolve once there have been `count` of them. */
+function barrier(count: number): () => Promise<void> {
+  const { promise, resolve } = Promise.withResolvers<void>();
+  return () => {
+    if (--count === 0) resolve();
+    return promise;
+  };
+}
+
+const independently = (work: () => PromiseLike<unknown>) => client.retrying(work, { independent: true });
+const namesPoolRemedy = (error: unknown) => error instanceof Aborted && /no free connection.*enlarge the pool/.test(error.message);
+
+// Side by side, because each waits for seconds.
+describe("a full pool without a timeout", { timeout: 25_000, concurrency: true }, () => {
+  for (const url of [bankUrl, shopUrl]) {
+    for (const [name, open] of Object.entries({ Knex: openKnex, Drizzle: openDrizzle, TypeORM: openTypeOrm, Sequelize: openSequelize })) {
+      test(`an independent transaction does not wait for ever for its caller, with ${name} in ${resourceOf(url)}`, async () => {
+        const [{ save }, tag] = [await open(url), randomUUID()];
+        await assert.rejects(client.atomic(async () => {
+          await save(`${tag}a`);
+          await independently(() => save(`${tag}b`));
+        }), namesPoolRemedy);
+        await client.atomic(() => save(`${tag}a`));
+        assert.deepEqual(await saved(url, tag), ["a"]);
+      });
+    }
+  }
+
+  test("of callers that all need a further connection, only one fails, although others queue before them", async () => {
+    const [{ pool }, tag, allHold] = [new PostgresResource(client, "bank", postgresPool(bankUrl, { max: 3 })), randomUUID(), barrier(3)];
+    const callers = ["a", "b", "c"].map((name) => client.atomic(async () => {
+      await pool.query(insert(tag + name));
+      await allHold();
+      await independently(() => pool.query(insert(`${tag}${name}2`)));
+    }));
+    const queued = client.atomic(async () => {
+      await pool.query(insert(`${tag}d`));
+      await independently(() => pool.query(insert(`${tag}d2`)));
+    });
+    const failures = (await Promise.allSettled([...callers, queued])).filter((each) => each.status === "rejected");
+    assert.deepEqual(failures.map(({ reason }) => namesPoolRemedy(reason)), [true]);
+    assert.equal((await saved(bankUrl, tag)).length, 6);
+  });
+
+  test("of two that wait for each other through two pools, one runs again", async () => {
+    const [inBank, inShop, tag, bothHold] = [openDriver(bankUrl), openDriver(shopUrl), randomUUID(), barrier(2)];
+    let runs = 0;
+    const write = (name: string, first: Library, second: Library) => client.retrying(async () => {
+      runs += 1;
+      await first.save(tag + name);
+      await bothHold();
+      await second.save(tag + name);
+    });
+    await Promise.all([write("a", inBank, inShop), write("b", inShop, inBank)]);
+    assert.deepEqual([runs, await saved(bankUrl, tag), await saved(shopUrl, tag)], [3, ["a", "b"], ["a", "b"]]);
+  });
+
+  test("a slow holder is no deadlock, within a transaction or outside", async () => {
+    const ways = [(work: () => Promise<void>) => client.atomic(work), (work: () => Promise<void>) => work()];
+    await Promise.all(ways.map(async (enter) => {
+      const { pool } = new PostgresResource(client, "bank", postgresPool(bankUrl, { max: 2 }));
+      const isHeld = Promise.withResolvers<void>();
+      const slow = enter(async () => {
+        const connection = await pool.connect();
+        isHeld.resolve();
+        await sleep(4000).finally(connection.release);
+      });
+      await isHeld.promise;
+      await Promise.all([slow, client.atomic(() => pool.query("SELECT 1").then(() => independently(() => pool.query("SELECT 2"))))]);
+    }));
+  });
+});
+
+test("a circle through a full pool and a row lock ends after a standstill", { timeout: 20_000 }, async (context) => {
+  const [{ pool }, name] = [new PostgresResource(client, "bank", postgresPool(bankUrl, { max: 2 })), randomUUID()];
+  const [isLocked, isFull] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+  const caller = assert.rejects(client.atomic(async () => {
+    await pool.query(insert(name));
+    isLocked.resolve();
+    await isFull.promise;
+    const waiting = independently(() => pool.query("SELECT 1"));
+    await sleep(100);
+    const now = performance.now.bind(performance);
+    context.mock.method(performance, "now", () => now() + 30_000);
+    await waiting;
+  }), namesPoolRemedy);
+  await isLocked.promise;
+  await client.atomic(() => pool.query("SELECT 1").then(() => isFull.resolve()).then(() => pool.query(insert(name))));
+  await caller;
+  assert.deepEqual(await saved(bankUrl, name), [""]);
 });

@@ -114,6 +114,12 @@ describe("NestJS", LIMIT, () => {
     assert.equal(await copies(name), 2);
   });
 
+  test("injected repositories work within a transaction of TypeORM", async () => {
+    const name = randomUUID();
+    await callWith({}, () => notes.bank.manager.transaction(() => notes.shop.manager.transaction(() => notes.write(name))));
+    assert.equal(await copies(name), 2);
+  });
+
   test("the error of an inner method aborts, even if it is caught", async () => {
     const name = randomUUID();
     await assert.rejects(notes.writeAnd(name, () => notes.writeAnd(randomUUID(), fail).catch(() => undefined)), Aborted);

@@ -54,10 +54,11 @@ export function connectMysql<Connection extends MysqlPoolConnection>(pool: Mysql
     throw new TypeError(`expected a pool of mysql2, not ${kindOf(pool)}. For a Pool of pg, use PostgresResource`);
   }
   const promised = withPromises(pool);
+  const poolSize = mysqlPoolSize((promised as { pool?: object }).pool ?? pool);
   return async () => {
     const connection = await promised.getConnection();
     keepMysqlAlive(connection);
-    return { connection, end: (isClean) => (isClean ? connection.release() : connection.destroy()) };
+    return { connection, end: (isClean) => (isClean ? connection.release() : connection.destroy()), poolSize };
   };
 }
 

@@ -59,7 +59,7 @@ export function connectPostgres<Connection extends PoolConnection>(pool: Postgre
       connection.removeListener("error", ignore);
       connection.release(!isClean);
     };
-    return { connection, end };
+    return { connection, end, poolSize: postgresPoolSize(pool) };
   };
 }
 

@@ -185,7 +185,7 @@ export function withCallbacks(guard: Guard<object>, guarded: object = guard.conn
 /** Takes connections as code outside of a transaction does. A new connection would otherwise keep that context for its callbacks. */
 export function plainly<Connection>(connect: Connect<Connection>): Connect<Connection> {
   return async () => {
-    const { connection, end } = await outsideTransaction(connect);
-    return { connection: unwatch(connection), end };
+    const { connection, end, poolSize } = await outsideTransaction(connect);
+    return { connection: unwatch(connection), end, poolSize };
   };
 }

@@ -1,15 +1,16 @@
 /** Makes a library take its connections from the current transaction. Each lends the connection of one branch, from `borrowing`. */
 
 import { sharedPartOf } from "../../adapters/adapt.js";
-import { drizzleSource, isDrizzle } from "../../adapters/drizzle.js";
+import { drizzleBlocks, drizzleSource, isDrizzle } from "../../adapters/drizzle.js";
 import type { Borrow } from "../../adapters/joined-clients.js";
-import { isKnex, joinKnex, knexSource } from "../../adapters/knex.js";
-import type { ConnectionSource, Lend, OutsideConnections } from "../../adapters/orm.js";
-import { instrumentPrisma, joinPrisma } from "../../adapters/prisma.js";
-import { joinSequelize, probeSequelize } from "../../adapters/sequelize.js";
-import { joinTypeOrm } from "../../adapters/typeorm.js";
+import { isKnex, joinKnex, knexBlocks, knexSource } from "../../adapters/knex.js";
+import type { BlockMethods, ConnectionSource, Lend, OutsideConnections } from "../../adapters/orm.js";
+import { instrumentPrisma, joinPrisma, prismaBlocks } from "../../adapters/prisma.js";
+import { joinSequelize, probeSequelize, sequelizeBlocks } from "../../adapters/sequelize.js";
+import { joinTypeOrm, typeOrmBlocks } from "../../adapters/typeorm.js";
 import type { Client } from "../../client/client.js";
 import { hasMethod } from "../../core/shapes.js";
+import { markBlocks } from "../../guards/blocks.js";
 import { guardOf } from "../../guards/guard.js";
 import { currentTransaction } from "../../services/context.js";
 import { requestOf } from "../../services/incoming.js";
@@ -29,6 +30,7 @@ const OUTSIDE: OutsideConnections = { watch: watchOutside, unwatch };
 interface Joinable extends ConnectionSource {
   /** Gets the branch's connection in both forms: as a pool hands it out, and as an ORM keeps it. */
   join(borrow: Borrow, lend: Lend): void;
+  blocks: BlockMethods;
 }
 
 /**
@@ -37,7 +39,7 @@ interface Joinable extends ConnectionSource {
  * TypeORM, or an instance of Sequelize, Knex or Drizzle. Returns the same object.
  */
 export async function joinTransactions<Orm extends object>(client: Client, resource: string, orm: Orm): Promise<Orm> {
-  const { dialect, connect: take, join } = findJoinable(orm);
+  const { dialect, connect: take, join, blocks } = findJoinable(orm);
   const connect = plainly(take);
   // Fails if the library is not ready. Its queries would commit by themselves.
   (await connect()).end(true);
@@ -54,6 +56,7 @@ export async function joinTransactions<Orm extends object>(client: Client, resou
       return { guard, owner, connection: isMysql2 ? withCallbacks(guard, lent) : lent, release: lent.release };
     });
   });
+  markBlocks(blocks.instance, blocks.names, currentOwner);
   recordJoining(sharedPartOf(orm)!, dialect, borrow);
   return orm;
 }
@@ -68,9 +71,9 @@ function findJoinable(orm: object): Joinable {
   if (hasMethod(orm, "$connect")) {
     const source = requireOrm(instrumentPrisma(orm as { $connect(): unknown }), "$connect", EXPECTED);
     const joinPool = source.dialect === "mysql" ? joiningMysqlPool : joiningPostgresPool;
-    return { ...source, join: (borrow) => joinPrisma(orm, (pool) => joinPool(pool, borrow), currentTransaction) };
+    return { ...source, blocks: prismaBlocks(orm), join: (borrow) => joinPrisma(orm, (pool) => joinPool(pool, borrow), currentOwner) };
   }
-  if (isKnex(orm)) return { ...knexSource(orm), join: (_borrow, lend) => joinKnex(orm, lend, OUTSIDE) };
+  if (isKnex(orm)) return { ...knexSource(orm), blocks: knexBlocks(orm), join: (_borrow, lend) => joinKnex(orm, lend, OUTSIDE) };
   if (isDrizzle(orm)) {
     const source = drizzleSource(orm);
     const join = (borrow: Borrow) => {
@@ -78,12 +81,13 @@ function findJoinable(orm: object): Joinable {
       joinPoolInPlace(source.pool, source.dialect, borrow);
       if (hasMethod(orm.$client, "promise")) orm.$client = joiningMysqlPool(orm.$client!, borrow);
     };
-    return { ...source, join };
+    return { ...source, blocks: drizzleBlocks(orm), join };
   }
   if (hasMethod(orm, "createQueryRunner")) {
     const source = requireOrm(orm, "createQueryRunner", EXPECTED);
-    return { ...source, join: (_borrow, lend) => joinTypeOrm(orm, source.dialect, lend, OUTSIDE, currentOwner) };
+    return { ...source, blocks: typeOrmBlocks(orm), join: (_borrow, lend) => joinTypeOrm(orm, source.dialect, lend, OUTSIDE, currentOwner) };
   }
   const source = requireOrm(orm, "getDialect", EXPECTED);
-  return { ...source, join: (_borrow, lend) => joinSequelize(probeSequelize(orm), lend, OUTSIDE, currentOwner) };
+  const blocks = sequelizeBlocks(orm);
+  return { ...source, blocks, join: (_borrow, lend) => joinSequelize(probeSequelize(orm), lend, OUTSIDE, currentOwner) };
 }
