@@ -87,6 +87,9 @@ export class Guard<Connection extends object> {
   readonly #borrowers: Borrowers;
   #isOpen = true;
   #isFinishing = false;
+  #wasLent = false;
+  /** Whether a statement was sent through `connection`. */
+  #wasUsedDirectly = false;
   /** Whether a restart would lose nothing. */
   #isEmpty: boolean;
   /** The innermost one. */
@@ -123,6 +126,7 @@ export class Guard<Connection extends object> {
 
   /** The connection for one who has asked a pool for it, and will release it. `onRelease` may be called more than once. */
   lend(onRelease: () => void): Connection {
+    this.#wasLent = true;
     const borrower = {};
     const listeners: [event: unknown, listener: unknown][] = [];
     const release = () => {
@@ -206,12 +210,19 @@ export class Guard<Connection extends object> {
   async finish(): Promise<string | undefined> {
     this.#isFinishing = true;
     this.calls.markOverdue();
+    // The transaction has waited one turn of the event loop for its borrowers. A second turn would only delay the commit.
+    const hasWaited = this.#wasLent && !this.#wasUsedDirectly;
+    if (hasWaited && !this.#isBusy) return this.close();
     do {
       await Promise.allSettled([...this.#running, this.calls.waitForAll()]);
       // Lets the caller send its next statement, as `Outbox.add` does, and a library its first.
       await setImmediate();
-    } while (this.#running.size > 0 || this.calls.isRunning);
+    } while (this.#isBusy);
     return this.close();
+  }
+
+  get #isBusy(): boolean {
+    return this.#running.size > 0 || this.calls.isRunning;
   }
 
   #member(name: string | symbol, borrower: object = this): unknown {
@@ -257,6 +268,7 @@ export class Guard<Connection extends object> {
 
   async #track(method: string, values: unknown[], borrower: object): Promise<unknown> {
     const reading = readSql(sqlOf(values[0]), this.#dialect);
+    this.#wasUsedDirectly ||= borrower === this;
     // The branch itself may begin within a block, and must not count as that block's transaction.
     const statement = { borrower, control: reading.control, block: borrower === this ? undefined : currentBlock() };
     const running = this.#run(method, values, reading, statement);
