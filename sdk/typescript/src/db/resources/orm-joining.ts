@@ -85,7 +85,8 @@ function findJoinable(orm: object): Joinable {
   }
   if (hasMethod(orm, "createQueryRunner")) {
     const source = requireOrm(orm, "createQueryRunner", EXPECTED);
-    return { ...source, blocks: typeOrmBlocks(orm), join: (_borrow, lend) => joinTypeOrm(orm, source.dialect, lend, OUTSIDE, currentOwner) };
+    const blocks = typeOrmBlocks(orm);
+    return { ...source, blocks, join: (_borrow, lend) => joinTypeOrm(orm, source.dialect, lend, OUTSIDE, currentOwner) };
   }
   const source = requireOrm(orm, "getDialect", EXPECTED);
   const blocks = sequelizeBlocks(orm);
