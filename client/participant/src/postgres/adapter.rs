@@ -201,8 +201,8 @@ impl Driver for Deadpool {
 impl Pooled for Lease {
     const DEFERS_GUARD: bool = true;
 
-    fn defer_guard(&mut self) {
-        *self.guard.get_mut() = Some(Guard::default());
+    fn defer_guard(&mut self, guard: Guard) {
+        *self.guard.get_mut() = Some(guard);
     }
 
     fn deferred_guard(&self) -> Option<Guard> {

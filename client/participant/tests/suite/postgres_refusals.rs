@@ -74,6 +74,7 @@ async fn settings_and_locks_come_before_the_guard() {
         (accounts, SETUP, &[PAY, "COMMIT"], "remove its COMMIT"),
         (accounts, "", &["SELECT 1", level], "pass it to enlist_with"),
         (accounts, level, &["LOCK account", PAY], "pass LOCK to enlist_with"),
+        (accounts, "", &[level, "SELECT 1", "LOCK account", PAY], "pass LOCK to enlist_with"),
         (unguarded, "", &[PAY, "COMMIT"], "may be committed"),
     ] {
         let result = bank.verdict.atomic(async |transaction| {
@@ -88,6 +89,16 @@ async fn settings_and_locks_come_before_the_guard() {
         assert!(text.contains(error) && text.is_empty() == error.is_empty(), "{work:?}: {text}");
     }
     assert_eq!(bank.server.balances("bank").await, ["85", "100"]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_late_lock_is_refused_at_the_servers_default_level() {
+    let bank = Bank::open(&[PREPARES[0], "default_transaction_isolation=serializable"]).await;
+    let transaction = bank.transaction_with("SELECT 1; LOCK account; UPDATE account SET balance = 1").await;
+    assert_eq!(transaction.commit().await.unwrap().outcome, Outcome::Aborted);
+    let (_, text, _) = bank.refused();
+    assert!(text.contains("pass LOCK to enlist_with"), "{text}");
 }
 
 #[tokio::test]

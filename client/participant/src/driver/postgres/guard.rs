@@ -19,11 +19,20 @@ pub struct Guard {
     pub(crate) is_declared: bool,
     /// Whether the application has had its LOCK before the guard.
     has_locked: bool,
+    /// Whether the branch is known to run at READ COMMITTED. It then skips the search for a late LOCK, which is slow to plan.
+    is_read_committed: bool,
 }
 
 impl Guard {
+    /// For a block that has begun at this isolation level.
+    pub(super) fn at_level(level: &str) -> Self {
+        Self { is_read_committed: level == "read committed", ..Self::default() }
+    }
+
     /// Records statements that run before the guard.
     pub(crate) fn notice(&mut self, statements: &str) {
+        // Any of them may set the level.
+        self.is_read_committed &= statements.is_empty();
         self.has_locked |= verbs(statements).any(|verb| verb.eq_ignore_ascii_case("LOCK"));
     }
 
@@ -31,8 +40,8 @@ impl Guard {
     pub(super) fn close(self) -> String {
         match self {
             Self { is_declared: false, .. } => String::new(),
-            Self { has_locked: true, .. } => CLOSE.to_owned(),
-            Self { has_locked: false, .. } => format!("{REFUSE_LATE_LOCK}{CLOSE}"),
+            Self { has_locked: true, .. } | Self { is_read_committed: true, .. } => CLOSE.to_owned(),
+            Self { has_locked: false, is_read_committed: false, .. } => format!("{REFUSE_LATE_LOCK}{CLOSE}"),
         }
     }
 }

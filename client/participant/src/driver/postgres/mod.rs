@@ -64,7 +64,7 @@ pub trait Pooled: Connection + 'static {
     }
 
     /// Leaves the guard to a driver that defers it.
-    fn defer_guard(&mut self) {}
+    fn defer_guard(&mut self, _guard: Guard) {}
 
     /// The guard that was deferred.
     fn deferred_guard(&self) -> Option<Guard> {

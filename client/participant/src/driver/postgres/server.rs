@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::{
     errors::UNDEFINED_OBJECT,
     mark::MARK,
-    roles::IS_LOGIN_ROLE,
+    roles::ASSUME_LOGIN_ROLE,
     statements::{SERVER, SYSTEM, TIMELINE},
 };
 use crate::{
@@ -61,7 +61,7 @@ impl Server {
         format!(
             "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL \
              AND pg_postmaster_start_time() = '{started}' AND current_database() = E'{database}' AND {MARK} = 'open' \
-             AND {IS_LOGIN_ROLE} \
+             AND {ASSUME_LOGIN_ROLE} \
              THEN concat(pg_current_xact_id(), '@{system}/{timeline}'{position}) \
              ELSE current_setting('{WRONG_ASSUMPTION}') END"
         )

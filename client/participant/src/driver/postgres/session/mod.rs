@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     MAX_DEAD_CONNECTIONS, NotAnswered, Settled, Voted,
-    driver::Connection,
+    driver::{Connection, Row},
     xa::{BranchName, Finished, XaOutcome, settlement_after_finish, settlement_from_evidence, sql_verb},
 };
 
@@ -55,6 +55,12 @@ struct BranchState<D: Driver> {
     stage: BranchStage,
     /// Only while it is open.
     turn: Option<Turn>,
+}
+
+/// A transaction block that has just begun.
+struct Block<D: Driver> {
+    connection: D::Pooled,
+    guard: Guard,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,18 +95,17 @@ impl<D: Driver> SessionBranch<D> {
             }
             return Ok(shared);
         }
-        let mut guard = Guard::default();
-        guard.notice(setup);
         let declare = if database.guards_commit { guard::DECLARE } else { "" };
         let is_at_start = setup.is_empty() && !D::Pooled::DEFERS_GUARD;
         let xid = database.locations.name_for(transaction);
         let begin = Self::begin_block(database, xid, if is_at_start { declare } else { "" });
-        let mut connection = transaction.wait_for_pool(begin).await.map_err(Problem::Enlist)??;
+        let Block { mut connection, mut guard } = transaction.wait_for_pool(begin).await.map_err(Problem::Enlist)??;
+        guard.notice(setup);
         if !setup.is_empty() {
             // Not with BEGIN, whose time limit is too short for a LOCK.
             connection.run(&format!("{setup}\n; {declare}")).await.map_err(Problem::Database)?;
         } else if database.guards_commit {
-            connection.defer_guard();
+            connection.defer_guard(guard);
         }
         guard.is_declared = database.guards_commit;
         let branch = transaction.add(database.resource.clone(), Bytes::new()).map_err(Problem::Enlist)?;
@@ -122,19 +127,20 @@ impl<D: Driver> SessionBranch<D> {
     }
 
     /// Takes a connection from the pool and begins a transaction block, with the name of `xid` if there is one.
-    async fn begin_block(database: &Resource<D>, xid: Option<Xid>, guard: &str) -> Result<D::Pooled, ProblemOf<D>> {
+    async fn begin_block(database: &Resource<D>, xid: Option<Xid>, guard: &str) -> Result<Block<D>, ProblemOf<D>> {
         /// Each costs a timeout.
         const MAX_HUNG_CONNECTIONS: usize = 8;
         let (mut dead, mut hung) = (0, 0);
-        let begin = &format!("{}; {guard}", mark::BEGIN);
+        let begin = &format!("{}; SHOW transaction_isolation; {guard}", mark::BEGIN);
         loop {
             let mut connection = database.driver.take_for_application().await.map_err(Problem::Connect)?;
             let begun = async {
-                Self::send_begin(database, &mut connection, begin, xid).await?;
-                connection.enter_branch().await
+                let rows = Self::send_begin(database, &mut connection, begin, xid).await?;
+                let level = rows.first().and_then(|row| row.get(0)).unwrap_or_default();
+                connection.enter_branch().await.map(|()| Guard::at_level(level))
             };
             match timeout(CALL_TIMEOUT / 5, begun).await {
-                Ok(Ok(())) => return Ok(connection),
+                Ok(Ok(guard)) => return Ok(Block { connection, guard }),
                 // The connection has died in the pool.
                 Ok(Err(error)) if is_lost(&error) && dead < MAX_DEAD_CONNECTIONS => dead += 1,
                 Ok(Err(source)) => return Err(Problem::Database(source)),
@@ -145,22 +151,23 @@ impl<D: Driver> SessionBranch<D> {
     }
 
     /// The driver does not show a session's own name. So the packet assumes that of the last branch, and checks it.
+    /// The rows of `begin` come first in the result.
     async fn send_begin(
         database: &Resource<D>,
         connection: &mut D::Pooled,
         begin: &str,
         xid: Option<Xid>,
-    ) -> Result<(), D::Error> {
-        let Some(xid) = xid else { return connection.run(begin).await };
+    ) -> Result<Vec<Row>, D::Error> {
+        let Some(xid) = xid else { return connection.rows(begin).await };
         let set = |own: &str| session_name::set_statement(&session_name::compose(own, database.cluster, xid));
         let assumed = database.own_name.lock().clone();
         let rows = connection.rows(&format!("{begin}; SHOW application_name; {}", set(&assumed))).await?;
-        let own = rows.first().and_then(|row| row.get(0)).unwrap_or_default();
-        if own == assumed {
-            return Ok(());
+        let own = rows.last().and_then(|row| row.get(0)).unwrap_or_default();
+        if own != assumed {
+            own.clone_into(&mut database.own_name.lock());
+            connection.run(&set(own)).await?;
         }
-        own.clone_into(&mut database.own_name.lock());
-        connection.run(&set(own)).await
+        Ok(rows)
     }
 
     pub fn resource(&self) -> &ResourceName {
