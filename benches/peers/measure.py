@@ -20,7 +20,6 @@ CROWDED_WARM_UP_SECONDS = 90
 SERVICE_PORT = 7500
 # What a driver may take beyond its load, to start and to check.
 SPARE_SECONDS = 90
-UNCHECKED = "Verdict, unchecked"
 UNNAMED = "Verdict without names"
 NODE_ENLISTING = "Verdict with enlist"
 NODE_LIBRARIES = ("pool", "knex", "drizzle", "typeorm", "sequelize", "prisma", "nestjs")
@@ -157,8 +156,7 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
             way = load.work.removeprefix("transfers-python").removeprefix("-")
             return [install.PYTHON, install.HERE / "transfers.py", *options, f"--way={way}"]
         case _:
-            unchecked = ["--without-rollback-check"] if load.system == UNCHECKED else []
-            return [verdict.with_name("verdict-bench-transfers"), *options, *unchecked]
+            return [verdict.with_name("verdict-bench-transfers"), *options]
 
 
 def start_service(processes: Processes, load: Load, program: Command, accounts: Accounts) -> Command:

@@ -9,7 +9,7 @@ from pathlib import Path
 import install
 import seata
 from arguments import executable, output_file, positive
-from measure import EARLIER, NODE_ENLISTING, NODE_LIBRARIES, UNCHECKED, UNNAMED, Load, Sample, measure
+from measure import EARLIER, NODE_ENLISTING, NODE_LIBRARIES, UNNAMED, Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
 from report import Comparison, Series, draw_plot, format_table
 
@@ -35,7 +35,6 @@ TITLES = {
     "transfers-java-names": "transfers with named branches, Java, 16 threads",
     "transfers-quarkus": "transfers under Narayana, as in Quarkus, 16 threads",
     "transfers": "transfers, Rust, 64 clients",
-    "transfers-unchecked": "transfers without the rollback check, Rust, 64 clients",
     "transfers-go": "transfers, Go, 64 clients",
     "transfers-node": "transfers, Node, 16 clients",
     **{f"transfers-node-{name}": f"transfers that join, Node, {name}, 16 clients" for name in NODE_LIBRARIES},
@@ -82,7 +81,6 @@ PAIRS = [
         0.9,
     ),
     beside("transfers", "drivers alone", 64, 0.6),
-    Pair("transfers-unchecked", Load(UNCHECKED, "transfers"), Load("drivers alone", "transfers"), 0.6),
     beside("transfers-go", "drivers alone", 64, 0.6),
     beside("transfers-node", "drivers alone", 16, 0.6),
     *(beside(f"transfers-node-{name}", NODE_ENLISTING, 16, 0.9) for name in NODE_LIBRARIES),
@@ -125,7 +123,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     add("--plot", type=output_file, metavar="FILE.svg", help="draw the results")
     arguments = parser.parse_args()
     rows = arguments.only or TITLES
-    has_rust = any(row in rows for row in ("transfers", "transfers-unchecked", "transfers-names"))
+    has_rust = any(row in rows for row in ("transfers", "transfers-names"))
     if has_rust and not arguments.verdict.with_name("verdict-bench-transfers").exists():
         parser.error("transfers in Rust need verdict-bench-transfers beside the binary")
     pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.product not in arguments.without]

@@ -30,8 +30,6 @@ struct Options {
     #[arg(long)]
     clients: u16,
     #[arg(long)]
-    without_rollback_check: bool,
-    #[arg(long)]
     without_names: bool,
     #[arg(long, value_parser = seconds)]
     warm_up: Duration,
@@ -70,8 +68,7 @@ async fn with_verdict((verdict, bank, shop): &(Verdict, Postgres, Mysql), accoun
 
 #[tokio::main]
 async fn main() -> Fallible<()> {
-    let Options { nodes, postgres, mariadb, clients, without_rollback_check, without_names, warm_up, duration } =
-        Options::parse();
+    let Options { nodes, postgres, mariadb, clients, without_names, warm_up, duration } = Options::parse();
     let pools = (postgres::pool(&postgres, clients.into())?, mysql::pool(&mariadb, clients.into())?);
     let mut resources = None;
     if !nodes.is_empty() {
@@ -79,7 +76,6 @@ async fn main() -> Fallible<()> {
         let verdict = if without_names { verdict.without_branch_names() } else { verdict };
         let bank = Postgres::open(&verdict, "bank".try_into()?, pools.0.clone()).await?;
         let shop = Mysql::open(&verdict, "shop".try_into()?, pools.1.clone()).await?;
-        let shop = if without_rollback_check { shop.without_rollback_check() } else { shop };
         resources = Some(Arc::new((verdict, bank, shop)));
     }
     let start = Instant::now() + warm_up;

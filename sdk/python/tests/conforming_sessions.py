@@ -20,7 +20,8 @@ database = name.read_text()
 with pymysql.connect(host="127.0.0.1", port=int(port), user="root", ssl_disabled=True) as server:
     cursor = server.cursor()
     if address == "effects":
-        cursor.execute(f"SELECT count(state = 'reserved' OR NULL), count(state = 'confirmed' OR NULL) FROM {database}.work")
+        counts = "count(state = 'reserved' OR NULL), count(state = 'confirmed' OR NULL)"
+        cursor.execute(f"SELECT {counts} FROM {database}.work")
         print(*cursor.fetchone())
         sys.exit()
     cursor.execute(f"CREATE DATABASE IF NOT EXISTS {database}")
