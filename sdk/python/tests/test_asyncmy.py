@@ -15,6 +15,7 @@ import asyncmy
 import mysql.connector.aio
 import verdict
 from branches import PAY, BranchTest
+from databases import IS_MYSQL
 from libraries import engine_for
 from servers import BINARY, wait_for
 from sqlalchemy import text
@@ -102,7 +103,8 @@ class Asyncmy(BranchTest, unittest.IsolatedAsyncioTestCase):
         async def lose_deadlock(first):
             with self.second_row_locked() as rival:
                 # The server prefers a victim that has written less.
-                rival.query("INSERT INTO plain VALUES (0)")
+                if not IS_MYSQL:
+                    rival.query("INSERT INTO plain VALUES (0)")
                 rival.query("INSERT INTO account VALUES (3, 0), (4, 0), (5, 0), (6, 0), (7, 0), (8, 0)")
                 async with self.branch(db):
                     await db.query(first)
@@ -116,8 +118,10 @@ class Asyncmy(BranchTest, unittest.IsolatedAsyncioTestCase):
         with self.assertRaises(verdict.Aborted) as aborted:
             await lose_deadlock("DO 0")
         self.assertTrue(aborted.exception.decision.retryable)
-        with self.assertRaisesRegex(verdict.HeuristicOutcome, "InnoDB"):
-            await lose_deadlock("INSERT INTO plain VALUES (1)")
+        # MySQL has GTIDs here, so it refuses a write to MyISAM within a transaction that has written.
+        if not IS_MYSQL:
+            with self.assertRaisesRegex(verdict.HeuristicOutcome, "InnoDB"):
+                await lose_deadlock("INSERT INTO plain VALUES (1)")
         self.assert_nothing_is_left()
 
     async def test_a_cancelled_statement_aborts_and_frees_the_locks(self):
