@@ -28,7 +28,7 @@ pub(crate) const IS_LOGIN_ROLE: &str = "CASE WHEN current_user = session_user TH
     SELECT login = set_config('session_authorization', worker, true) \
     FROM (SELECT session_user::text AS worker, set_config('session_authorization', NULL, true) AS login) AS users) \
     ELSE false END";
-/// The same, and faster to plan. If it is false, the user may stay reset, so the statement has to fail.
+/// The same, and faster to plan. Unless it is true, the user may stay reset, so the statement has to fail.
 pub(crate) const ASSUME_LOGIN_ROLE: &str = "CASE WHEN current_user = session_user THEN \
     CASE session_user::text WHEN set_config('session_authorization', NULL, true) THEN true END END";
 /// Runs the deferred triggers if it has to, and returns to the login role. With a semicolon.

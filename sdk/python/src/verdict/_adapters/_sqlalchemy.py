@@ -7,7 +7,7 @@ branch does the first part itself, and later lets SQLAlchemy do the rest.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -50,6 +50,13 @@ _VERSIONS = "2.0 to 2.1"
 _FLUSH = Internals("sqlalchemy", _VERSIONS, lambda session: missing(session, "_flushing"))
 _CONNECTION = Internals("sqlalchemy", _VERSIONS, _probe_connection)
 _SESSION = Internals("sqlalchemy", _VERSIONS, _probe_session)
+
+
+def wait_in_greenlet[T](awaitable: Awaitable[T]) -> T:
+    """For blocking code that SQLAlchemy runs in the event loop."""
+    util = import_module("sqlalchemy.util")
+    result: T = (getattr(util, "await_", None) or util.await_only)(awaitable)
+    return result
 
 
 def _listen(patches: Patches, target: Any, name: str, listener: Callable[..., None]) -> None:
@@ -139,8 +146,7 @@ class SqlAlchemySession(DatabaseSession):
     def _wait(self, steps: Steps[None]) -> None:
         """Runs steps inside one of SQLAlchemy's blocking methods."""
         if self.driver.is_async:
-            util = import_module("sqlalchemy.util")
-            (getattr(util, "await_", None) or util.await_only)(run_async(steps))
+            wait_in_greenlet(run_async(steps))
         else:
             run(steps)
 

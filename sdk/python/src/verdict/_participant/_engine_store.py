@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Any, Literal
 
 from .._adapters._libraries import USE_ASYNCMY
-from .._adapters._sqlalchemy import intercept_commit
+from .._adapters._sqlalchemy import intercept_commit, wait_in_greenlet
 from .._db._drivers import Driver, Result, error_number, libraries, number_placeholders, type_name
 from .._db._errors import is_lost_connection
 from .._db._patches import Patches
@@ -295,9 +295,7 @@ async def run_in_greenlet[T](steps: Steps[T]) -> T:
 
 def blocking(function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
     """Makes a coroutine function one that those steps can call."""
-    util = import_module("sqlalchemy.util")
-    wait = getattr(util, "await_", None) or util.await_only
-    return lambda *arguments: wait(function(*arguments))
+    return lambda *arguments: wait_in_greenlet(function(*arguments))
 
 
 def _driver_error(error: Exception) -> Exception:

@@ -127,11 +127,11 @@ impl<D: Driver> SessionBranch<D> {
     }
 
     /// Takes a connection from the pool and begins a transaction block, with the name of `xid` if there is one.
-    async fn begin_block(database: &Resource<D>, xid: Option<Xid>, guard: &str) -> Result<Block<D>, ProblemOf<D>> {
+    async fn begin_block(database: &Resource<D>, xid: Option<Xid>, declare: &str) -> Result<Block<D>, ProblemOf<D>> {
         /// Each costs a timeout.
         const MAX_HUNG_CONNECTIONS: usize = 8;
         let (mut dead, mut hung) = (0, 0);
-        let begin = &format!("{}; SHOW transaction_isolation; {guard}", mark::BEGIN);
+        let begin = &format!("{}; SHOW transaction_isolation; {declare}", mark::BEGIN);
         loop {
             let mut connection = database.driver.take_for_application().await.map_err(Problem::Connect)?;
             let begun = async {

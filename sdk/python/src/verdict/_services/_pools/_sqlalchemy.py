@@ -17,6 +17,7 @@ from typing import Any
 from ..._adapters._asyncpg import Asyncpg
 from ..._adapters._internals import Internals, missing
 from ..._adapters._libraries import driver_for
+from ..._adapters._sqlalchemy import wait_in_greenlet
 from ..._db._drivers import Driver
 from ..._rpc._calls import Calls, Steps, T, run, run_async
 from ..._transaction._databases import NO_COMMIT_HOOKS, branch_on
@@ -59,9 +60,7 @@ def _wait(steps: Steps[T], is_async: bool) -> T:
     """Runs steps inside one of SQLAlchemy's blocking methods."""
     if not is_async:
         return run(steps)
-    util = import_module("sqlalchemy.util")
-    result: T = (getattr(util, "await_", None) or util.await_only)(run_async(steps))
-    return result
+    return wait_in_greenlet(run_async(steps))
 
 
 def name_engine(calls: Calls, resource: str, engine: Any) -> None:
