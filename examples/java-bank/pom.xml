@@ -60,7 +60,7 @@
         <dependency>
           <groupId>dev.verdict</groupId>
           <artifactId>verdict-spring-boot-starter</artifactId>
-          <version>0.2.0</version>
+          <version>0.3.0</version>
         </dependency>
       </dependencies>
     </profile>

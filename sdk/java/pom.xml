@@ -5,7 +5,7 @@
 
   <groupId>dev.verdict</groupId>
   <artifactId>verdict-parent</artifactId>
-  <version>0.2.0</version>
+  <version>0.3.0</version>
   <packaging>pom</packaging>
   <name>Verdict for Java</name>
 

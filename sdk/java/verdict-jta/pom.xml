@@ -6,7 +6,7 @@
   <parent>
     <groupId>dev.verdict</groupId>
     <artifactId>verdict-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>verdict-jta</artifactId>
   <description>A Jakarta Transactions manager whose log is a Verdict cluster, with pools for JDBC and JMS.</description>

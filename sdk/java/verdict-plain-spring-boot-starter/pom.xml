@@ -6,7 +6,7 @@
   <parent>
     <groupId>dev.verdict</groupId>
     <artifactId>verdict-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>verdict-plain-spring-boot-starter</artifactId>
   <description>Verdict's starter for a Spring Boot application that was written without JTA.</description>

@@ -6,7 +6,7 @@
   <parent>
     <groupId>dev.verdict</groupId>
     <artifactId>verdict-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>verdict-quarkus-deployment</artifactId>
   <description>The part of the extension that runs while Quarkus builds an application. Quarkus fetches it by itself.</description>

@@ -6,7 +6,7 @@
   <parent>
     <groupId>dev.verdict</groupId>
     <artifactId>verdict-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>verdict-spring-boot-starter</artifactId>
   <description>Makes Verdict the JTA transaction manager of a Spring Boot 3.5 to 4 application.</description>

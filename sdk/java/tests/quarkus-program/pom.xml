@@ -6,7 +6,7 @@
   <!-- It has no parent, so that Quarkus chooses the versions of gRPC, Agroal and the drivers, as for a user. -->
   <groupId>dev.verdict</groupId>
   <artifactId>quarkus-program</artifactId>
-  <version>0.2.0</version>
+  <version>0.3.0</version>
   <description>The Quarkus application of tests/services. It is not published.</description>
 
   <properties>
