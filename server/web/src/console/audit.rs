@@ -1,16 +1,16 @@
 //! The page of the audit: who did what, and why.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use verdict_admin::views::audit::audit_view;
 use verdict_client::Xid;
 
 use super::{
     layout::{ago, link, show as show_page},
-    page::{Html, Page, Query},
+    page::{HtmlResult, Page, Query},
 };
 use crate::common::requests::Audit;
 
-pub(super) async fn show(page: Page, Query(query): Query<Audit>) -> Html {
+pub(super) async fn show(page: Page, Query(query): Query<Audit>) -> HtmlResult {
     let list = page.visitor.cluster.audit(100, query.before).await?;
     let records: Vec<_> = list.records.into_iter().map(audit_view).collect();
     let body = html! {
@@ -42,7 +42,7 @@ pub(super) async fn show(page: Page, Query(query): Query<Audit>) -> Html {
 }
 
 /// The same text, in which each xid is a link. The wording around it does not matter, so records of any release have links.
-fn with_links(text: &str) -> Markup {
+fn with_links(text: &str) -> Html {
     let is_separator = |it: char| !it.is_alphanumeric() && it != '-';
     html! {
         @for piece in text.split_inclusive(is_separator) {

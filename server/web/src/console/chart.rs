@@ -1,13 +1,13 @@
 //! Curves of the last minutes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const WIDTH: f64 = 240.0;
 const HEIGHT: f64 = 40.0;
 
 /// A curve, oldest value first. A missing value is a gap.
 #[allow(clippy::cast_precision_loss, reason = "there are some hundred values")]
-pub(super) fn curve(label: &str, values: &[Option<f64>]) -> Markup {
+pub(super) fn curve(label: &str, values: &[Option<f64>]) -> Html {
     let highest = values.iter().flatten().copied().fold(0.0, f64::max);
     let scale = if highest > 0.0 { (HEIGHT - 2.0) / highest } else { 0.0 };
     let step = WIDTH / (values.len().max(2) - 1) as f64;

@@ -7,10 +7,10 @@ use super::{
     errors,
     layout::{badge, link, nothing, number, show as show_page, span},
     overview::nodes,
-    page::{Html, Page},
+    page::{HtmlResult, Page},
 };
 
-pub(super) async fn show(page: Page) -> Html {
+pub(super) async fn show(page: Page) -> HtmlResult {
     let status = &page.summary.status;
     let body = html! {
         div data-refresh="2" {
@@ -43,7 +43,7 @@ pub(super) async fn show(page: Page) -> Html {
     Ok(show_page("Cluster", &page, &body))
 }
 
-pub(super) async fn resources(page: Page) -> Html {
+pub(super) async fn resources(page: Page) -> HtmlResult {
     let body = html! {
         div data-refresh="2" {
             h1 { "Resources" }
@@ -93,7 +93,7 @@ pub(super) async fn resources(page: Page) -> Html {
     Ok(show_page("Resources", &page, &body))
 }
 
-pub(super) async fn settings(page: Page) -> Html {
+pub(super) async fn settings(page: Page) -> HtmlResult {
     let settings = page.visitor.cluster.settings().await?;
     let body = html! {
         h1 { "Settings" }

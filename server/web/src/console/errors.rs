@@ -1,6 +1,6 @@
 //! The beginning of a long error, with the whole chain of causes one click away.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use verdict_admin::views::transaction::TransactionView;
 use verdict_client::ErrorKind;
 
@@ -8,7 +8,7 @@ use verdict_client::ErrorKind;
 const SHOWN: usize = 160;
 
 /// `id` names the place of the error, so that its details stay open when the page is refreshed.
-pub(super) fn show(id: &str, error: &str) -> Markup {
+pub(super) fn show(id: &str, error: &str) -> Html {
     let Some((end, _)) = error.char_indices().nth(SHOWN) else { return html! { span.error { (error) } } };
     html! {
         span.error { (error[..end]) "…" }

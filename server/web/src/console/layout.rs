@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 pub(super) use verdict_support::format::format_time as timestamp;
 use verdict_support::format::{format_duration, format_number};
 
@@ -20,7 +20,7 @@ const PAGES: [(&str, &str); 7] = [
 ];
 
 /// A page with this menu, which may be empty.
-pub(super) fn layout(title: &str, menu: &Markup, body: &Markup) -> Markup {
+pub(super) fn layout(title: &str, menu: &Html, body: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -47,7 +47,7 @@ pub(super) fn layout(title: &str, menu: &Markup, body: &Markup) -> Markup {
 }
 
 /// The menu. `page` is missing if the state of the cluster is not known.
-pub(super) fn menu(title: &str, page: Option<&Page>) -> Markup {
+pub(super) fn menu(title: &str, page: Option<&Page>) -> Html {
     let needs_attention = page.is_some_and(|page| page.summary.blocked().next().is_some());
     let caller = page.and_then(|page| page.summary.status.caller.as_ref());
     html! {
@@ -69,12 +69,12 @@ pub(super) fn menu(title: &str, page: Option<&Page>) -> Markup {
 }
 
 /// A page with a menu.
-pub(super) fn show(title: &str, page: &Page, body: &Markup) -> Markup {
+pub(super) fn show(title: &str, page: &Page, body: &Html) -> Html {
     show_within(title, title, page, body)
 }
 
 /// A page with a title of its own, which belongs to this entry of the menu.
-pub(super) fn show_within(entry: &str, title: &str, page: &Page, body: &Markup) -> Markup {
+pub(super) fn show_within(entry: &str, title: &str, page: &Page, body: &Html) -> Html {
     let body = html! {
         @if let Some(warning) = page.summary.status.describe_insecure() { p.notice.bad { (warning) } }
         (body)
@@ -83,7 +83,7 @@ pub(super) fn show_within(entry: &str, title: &str, page: &Page, body: &Markup) 
 }
 
 /// For a list that is empty, or unknown because the cluster does not serve.
-pub(super) fn nothing(page: &Page, text: &Markup) -> Markup {
+pub(super) fn nothing(page: &Page, text: &Html) -> Html {
     match &page.summary.status.problem {
         Some(problem) => html! { p.notice.bad { "Not known now: " (problem) } },
         None => html! { p.notice { (text) } },
@@ -91,7 +91,7 @@ pub(super) fn nothing(page: &Page, text: &Markup) -> Markup {
 }
 
 /// Why a request has failed. The script looks for it in the reply to a refresh.
-pub(super) fn alert(text: &str) -> Markup {
+pub(super) fn alert(text: &str) -> Html {
     html! { p.notice.bad role="alert" { (text) } }
 }
 
@@ -109,19 +109,19 @@ pub(super) fn now_ms() -> u64 {
 }
 
 /// How long it is until a deadline, with the time itself as a hint.
-pub(super) fn deadline(left_ms: u64) -> Markup {
+pub(super) fn deadline(left_ms: u64) -> Html {
     let at = timestamp(now_ms().saturating_add(left_ms));
     html! { @if left_ms == 0 { "passed" } @else { time datetime=(at) title=(at) { "in " (span(left_ms)) } } }
 }
 
 /// How long ago something happened, with the time itself as a hint.
-pub(super) fn ago(at_ms: u64) -> Markup {
+pub(super) fn ago(at_ms: u64) -> Html {
     let passed = now_ms().saturating_sub(at_ms);
     html! { time datetime=(timestamp(at_ms)) title=(timestamp(at_ms)) { (span(passed)) " ago" } }
 }
 
 /// A state or an outcome, in its color.
-pub(super) fn badge(text: &str) -> Markup {
+pub(super) fn badge(text: &str) -> Html {
     let kind = match text {
         "COMMITTED" | "up" | "leader" | "done" | "DONE" => "good",
         "ABORTED" | "down" | "cut off" | "not serving" | "refused" | "given up" | "parked" | "unknown"
@@ -134,6 +134,6 @@ pub(super) fn badge(text: &str) -> Markup {
 }
 
 /// A link to a transaction.
-pub(super) fn link(xid: &str) -> Markup {
+pub(super) fn link(xid: &str) -> Html {
     html! { a.xid href={ "/transactions/" (xid) } { (xid) } }
 }

@@ -4,7 +4,7 @@ use axum::{
     http::{HeaderName, StatusCode},
     response::IntoResponse,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use verdict_admin::views::{
     event::{EventView, clock_time},
@@ -82,7 +82,7 @@ pub(super) async fn rows(page: Page, Query(filter): Query<Filter>) -> Result<imp
     Ok(([(INDEX, events.index.to_string())], rows.into_string()))
 }
 
-fn row(event: &EventView) -> Markup {
+fn row(event: &EventView) -> Html {
     let step = match event {
         EventView::Transition(step) => step,
         EventView::Gap { first, last } => {

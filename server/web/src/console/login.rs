@@ -5,7 +5,7 @@ use axum::{
     http::{HeaderName, Method, header, request::Parts},
     response::{IntoResponse, Redirect, Response},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
@@ -52,11 +52,11 @@ fn own_address(next: &str) -> &str {
     if is_path && next.bytes().all(|byte| byte.is_ascii_graphic()) { next } else { "/" }
 }
 
-pub(super) async fn show(Query(Arrival { next, revoked }): Query<Arrival>) -> Markup {
+pub(super) async fn show(Query(Arrival { next, revoked }): Query<Arrival>) -> Html {
     form(revoked.then_some("Your token is not valid any more. Log in with another one."), &next)
 }
 
-fn form(problem: Option<&str>, next: &str) -> Markup {
+fn form(problem: Option<&str>, next: &str) -> Html {
     let body = html! {
         h1 { "Log in" }
         @if let Some(problem) = problem { (alert(problem)) }

@@ -8,7 +8,7 @@ use verdict_proto::v1::ListLossesRequest;
 
 use super::{
     layout::{link, show as show_page, timestamp},
-    page::{Html, Page, Query},
+    page::{HtmlResult, Page, Query},
 };
 use crate::common::problem::Problem;
 
@@ -18,7 +18,7 @@ pub(super) struct Cursor {
     after: Option<String>,
 }
 
-pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> Html {
+pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> HtmlResult {
     let after = after.map(|xid| Xid::parse(&xid)).transpose().map_err(|error| Problem::invalid(error.to_string()))?;
     let after_xid = after.map(|xid| xid.to_wire()).unwrap_or_default();
     let found =

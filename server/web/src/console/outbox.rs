@@ -1,18 +1,18 @@
 //! The outboxes that `verdict console` was started with.
 
 use axum::response::Redirect;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use verdict_admin::outbox::OutboxView;
 
 use super::{
     layout::{badge, number, show as show_page},
-    page::{Failure, Form, Html, Page},
+    page::{Failure, Form, HtmlResult, Page},
     resolve::check_role,
 };
 use crate::common::problem::Problem;
 
-pub(super) async fn show(page: Page) -> Html {
+pub(super) async fn show(page: Page) -> HtmlResult {
     let mut outboxes = Vec::new();
     for outbox in page.outboxes.iter() {
         outboxes.push((outbox.to_string(), outbox.read().await));
@@ -38,7 +38,7 @@ pub(super) async fn show(page: Page) -> Html {
     Ok(show_page("Outbox", &page, &body))
 }
 
-fn lanes(outbox: &OutboxView) -> Markup {
+fn lanes(outbox: &OutboxView) -> Html {
     let is_waiting = outbox.lanes.iter().any(|lane| lane.relay.is_none() && lane.events > 0);
     html! {
         @if is_waiting { p.notice.warn { "Events wait, and no relay publishes them: start " code { "verdict relay" } } }
@@ -62,7 +62,7 @@ fn lanes(outbox: &OutboxView) -> Markup {
 }
 
 /// The events that were set aside. `place` is that of the outbox.
-fn parked(page: &Page, outbox: &OutboxView, place: usize) -> Markup {
+fn parked(page: &Page, outbox: &OutboxView, place: usize) -> Html {
     html! {
         @if !outbox.parked.is_empty() {
             h2 { "Parked events" }

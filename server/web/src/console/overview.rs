@@ -1,6 +1,6 @@
 //! The first page: whether anything needs attention.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use verdict_admin::{
     summary::Summary,
     views::{
@@ -13,10 +13,10 @@ use verdict_telemetry::metrics::{Metrics, Sample};
 use super::{
     chart::curve,
     layout::{badge, link, number, show as show_page, span},
-    page::{Html, Page},
+    page::{HtmlResult, Page},
 };
 
-pub(super) async fn show(page: Page) -> Html {
+pub(super) async fn show(page: Page) -> HtmlResult {
     let summary = &page.summary;
     let samples = page.metrics.as_ref().map(Metrics::samples).unwrap_or_default();
     let body = html! {
@@ -32,7 +32,7 @@ pub(super) async fn show(page: Page) -> Html {
     Ok(show_page("Overview", &page, &body))
 }
 
-fn attention(summary: &Summary) -> Markup {
+fn attention(summary: &Summary) -> Html {
     let findings = summary.findings();
     html! {
         @if findings.is_empty() {
@@ -53,7 +53,7 @@ fn attention(summary: &Summary) -> Markup {
 }
 
 /// Advice is written for a terminal, with commands between backticks.
-fn advice(text: &str) -> Markup {
+fn advice(text: &str) -> Html {
     // Backticks in SQL must stay.
     if !text.split('`').skip(1).step_by(2).all(|part| part.starts_with("verdict ")) {
         return html! { (text) };
@@ -62,7 +62,7 @@ fn advice(text: &str) -> Markup {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
-fn figures(summary: &Summary, samples: &[Sample]) -> Markup {
+fn figures(summary: &Summary, samples: &[Sample]) -> Html {
     let status = &summary.status;
     let oldest = summary.blocked().map(|resource| resource.oldest_ms).max();
     let values = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
@@ -101,7 +101,7 @@ fn figures(summary: &Summary, samples: &[Sample]) -> Markup {
 }
 
 /// All waits, or those of one transaction. Short waits are normal, and would only make the page jump.
-pub(super) fn lock_waits(locks: &LocksView, xid: Option<&str>) -> Markup {
+pub(super) fn lock_waits(locks: &LocksView, xid: Option<&str>) -> Html {
     let is_wanted = |party: &PartyView| xid.is_none() || party.xid.as_deref() == xid;
     let long = locks.waits.iter().filter(|wait| wait.waited_ms >= 1_000);
     let waits: Vec<_> = long.filter(|wait| is_wanted(&wait.waiter) || is_wanted(&wait.holder)).collect();
@@ -127,12 +127,12 @@ pub(super) fn lock_waits(locks: &LocksView, xid: Option<&str>) -> Markup {
     }
 }
 
-fn party(party: &PartyView) -> Markup {
+fn party(party: &PartyView) -> Html {
     let Some(xid) = &party.xid else { return html! { (party) } };
     html! { (link(xid)) " " span.note { @if let Some(session) = party.session { "session " (session) } @else { "prepared" } } }
 }
 
-pub(super) fn nodes(status: &StatusView) -> Markup {
+pub(super) fn nodes(status: &StatusView) -> Html {
     html! {
         div.scroll tabindex="0" {
             table {

@@ -7,7 +7,7 @@ use axum::{
     http::{Method, StatusCode, Uri, request::Parts},
     response::{IntoResponse, Response},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::DeserializeOwned;
 use verdict_admin::{outbox::Outbox, summary::Summary};
 use verdict_client::RefusalCode;
@@ -126,4 +126,4 @@ fn fail(uri: &Uri, problem: Problem) -> Response {
     if uri.path().split('/').nth(1) == Some("v1") { problem.into_response() } else { Failure(problem).into_response() }
 }
 
-pub(super) type Html = Result<Markup, Failure>;
+pub(super) type HtmlResult = Result<Html, Failure>;

@@ -5,7 +5,7 @@ use axum::{
     http::Uri,
     response::{IntoResponse, Redirect, Response},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use verdict_admin::{
     choices::EndedArg,
@@ -16,7 +16,7 @@ use verdict_support::format::format_count;
 
 use super::{
     layout::{TRANSACTIONS, badge, link, number, show as show_page},
-    page::{Failure, Form, Html, Page, Query},
+    page::{Failure, Form, HtmlResult, Page, Query},
 };
 use crate::common::{
     operations::{self, preview},
@@ -44,7 +44,7 @@ pub(super) struct DecisionForm {
     typed: String,
 }
 
-pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(what): Query<Preview>, uri: Uri) -> Html {
+pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(what): Query<Preview>, uri: Uri) -> HtmlResult {
     check_role(&page)?;
     let xid = parse_xid(&xid)?;
     let address = format!("/transactions/{xid}/resolve");
@@ -71,7 +71,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(what): Query
 }
 
 /// The decisions that are possible now.
-fn choices(status: &TransactionStatus, address: &str) -> Markup {
+fn choices(status: &TransactionStatus, address: &str) -> Html {
     let as_decided = match status.decision.as_ref().map(|decision| decision.outcome) {
         Some(Outcome::Committed) => "COMMITTED",
         Some(Outcome::Aborted) => "ROLLED_BACK",
@@ -115,7 +115,7 @@ fn choices(status: &TransactionStatus, address: &str) -> Markup {
 }
 
 /// Left what is so now, right what will be.
-fn comparison(preview: &PreviewView) -> Markup {
+fn comparison(preview: &PreviewView) -> Html {
     html! {
         div.scroll tabindex="0" {
             table.comparison {
@@ -136,7 +136,7 @@ fn comparison(preview: &PreviewView) -> Markup {
 }
 
 /// `address` is that of the page. It contains the decision.
-fn form(preview: &PreviewView, address: &Uri) -> Markup {
+fn form(preview: &PreviewView, address: &Uri) -> Html {
     html! {
         form.decision method="post" action=(address) {
             input type="hidden" name="state" value=(preview.state);
@@ -189,7 +189,7 @@ pub(super) async fn forget(
 }
 
 /// Removes the settled transactions that are kept for an operator, up to the decision at the log index `last`.
-pub(super) fn forget_all_form(last: Option<u64>) -> Markup {
+pub(super) fn forget_all_form(last: Option<u64>) -> Html {
     html! {
         @if let Some(last) = last {
             form.decision method="post" action="/transactions" {
@@ -220,7 +220,7 @@ pub(super) async fn forget_all(page: Page, Form(form): Form<ForgetAllForm>) -> R
     Ok(show_page(TRANSACTIONS, &page, &body).into_response())
 }
 
-fn failed(done: &SettledAllView) -> Markup {
+fn failed(done: &SettledAllView) -> Html {
     html! { @for (reason, count) in &done.failed { p.notice.bad { (number(*count)) " are not: " (reason) } } }
 }
 
@@ -232,7 +232,7 @@ pub(super) async fn retry(page: Page, Path(xid): Path<String>) -> Result<Redirec
 }
 
 /// Settles everything that waits for a participant which is lost for ever.
-pub(super) async fn settle_all_form(page: &Page, resource: &ResourceName, is_open: bool) -> Result<Markup, Failure> {
+pub(super) async fn settle_all_form(page: &Page, resource: &ResourceName, is_open: bool) -> Result<Html, Failure> {
     let backlog = verdict_admin::preview::backlog(&page.visitor.cluster, resource).await?;
     let decided: u64 = backlog.decided.values().sum();
     let Some(last) = backlog.last.filter(|_| decided > 0) else { return Ok(html! {}) };
@@ -288,7 +288,7 @@ pub(super) async fn settle_all(
     Ok(show_page(TRANSACTIONS, &page, &result(&resource, &done)).into_response())
 }
 
-fn result(resource: &ResourceName, done: &SettledAllView) -> Markup {
+fn result(resource: &ResourceName, done: &SettledAllView) -> Html {
     html! {
         h1 { "Waiting for " (resource.as_str()) }
         p.notice.good { (format_count(done.settled, "branch is", "branches are")) " recorded as settled." }

@@ -1,7 +1,7 @@
 //! The forms for sagas: the search by key, signals, and the cancel.
 
 use axum::{extract::Path, http::StatusCode, response::Redirect};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use verdict_admin::{
     interventions::{self, Effect, Obstacle},
@@ -38,7 +38,7 @@ pub(super) async fn find(page: Page, Query(query): Query<FindQuery>) -> Result<R
 }
 
 /// A form for each signal that has no answer yet.
-pub(super) async fn signal_forms(page: &Page, saga: &SagaStatus) -> Result<Markup, Failure> {
+pub(super) async fn signal_forms(page: &Page, saga: &SagaStatus) -> Result<Html, Failure> {
     if saga.transaction.state != State::Voting || !page.summary.may_operate() {
         return Ok(html! {});
     }
@@ -104,7 +104,7 @@ fn too_late(action: &str, obstacle: Obstacle) -> Failure {
     Problem::new(StatusCode::CONFLICT, "CLOSED", format!("the {action} came too late: {obstacle}")).into()
 }
 
-pub(super) fn cancel_form(saga: &TransactionView) -> Markup {
+pub(super) fn cancel_form(saga: &TransactionView) -> Html {
     html! {
         form.actions method="post" action={ "/transactions/" (saga.xid) "/cancel" } {
             input name="reason" required maxlength="256" aria-label="Reason to cancel" placeholder="Reason to cancel" data-keep="cancel";
@@ -114,7 +114,7 @@ pub(super) fn cancel_form(saga: &TransactionView) -> Markup {
 }
 
 /// Why a cancel or the deadline has not aborted the saga. Empty if it has.
-pub(super) fn explain_no_abort(saga: &TransactionView) -> Markup {
+pub(super) fn explain_no_abort(saga: &TransactionView) -> Html {
     html! {
         @if saga.state == "DELEGATED" {
             p.notice.warn { "The saga is not aborted, because " (PIVOT_IS_DECIDING) "." }

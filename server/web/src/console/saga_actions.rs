@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::RawQuery;
 use futures_util::{StreamExt as _, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use verdict_admin::interventions::{self, Effect, Obstacle};
 use verdict_client::{Verdict, Xid};
@@ -12,7 +12,7 @@ use verdict_support::format::format_count;
 
 use super::{
     layout::{TRANSACTIONS, link, show as show_page},
-    page::{Form, Html, Page},
+    page::{Form, HtmlResult, Page},
     resolve::check_role,
     saga::check_reason,
 };
@@ -42,7 +42,7 @@ pub(super) struct Selection {
     sagas: BTreeMap<String, String>,
 }
 
-pub(super) fn buttons() -> Markup {
+pub(super) fn buttons() -> Html {
     html! {
         div.filters.selection {
             // Enter in a checkbox presses the first button.
@@ -92,7 +92,7 @@ impl Selection {
 
 impl Report {
     /// Empty if the action was done.
-    fn draw(&self) -> Markup {
+    fn draw(&self) -> Html {
         let xid = self.xid.to_string();
         let name = html! { @if let Some(key) = &self.key { a href={ "/transactions/" (xid) } { (key) } } @else { (link(&xid)) } };
         html! {
@@ -106,7 +106,7 @@ impl Report {
     }
 }
 
-pub(super) async fn apply(page: Page, RawQuery(filter): RawQuery, Form(selection): Form<Selection>) -> Html {
+pub(super) async fn apply(page: Page, RawQuery(filter): RawQuery, Form(selection): Form<Selection>) -> HtmlResult {
     check_role(&page)?;
     let action = selection.r#do;
     let cluster = &page.visitor.cluster;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use verdict_admin::views::{event::clock_time, saga_calls::CallView, transaction::TransactionView};
 use verdict_proto::v1::UndoRequest;
 
@@ -43,7 +43,7 @@ pub(super) fn add_waiting_undos(calls: &mut Vec<CallView>, saga: &TransactionVie
 }
 
 /// A bar for each call that has started. `is_open`: whether a call without an end may still end.
-pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
+pub(super) fn draw(calls: &[CallView], is_open: bool) -> Html {
     let started: Vec<(&CallView, u64)> = calls.iter().filter_map(|call| Some((call, call.started_ms?))).collect();
     let Some(&(_, first)) = started.first() else { return html! {} };
     let ends = started.iter().map(|(call, at)| call.ended_ms.unwrap_or(*at));
@@ -105,7 +105,7 @@ fn color(call: &CallView) -> &'static str {
     }
 }
 
-pub(super) fn table(calls: &[CallView], undos: &[UndoRequest]) -> Markup {
+pub(super) fn table(calls: &[CallView], undos: &[UndoRequest]) -> Html {
     let time = |label: &str, at: Option<u64>| html! { td.tight data-label=(label) title=[at.map(timestamp)] { (at.map(clock_time).unwrap_or_default()) } };
     html! {
         div.scroll tabindex="0" {
@@ -148,7 +148,7 @@ pub(super) fn table(calls: &[CallView], undos: &[UndoRequest]) -> Markup {
     }
 }
 
-fn value(call: &CallView, label: &str, text: Option<&str>) -> Markup {
+fn value(call: &CallView, label: &str, text: Option<&str>) -> Html {
     let Some(text) = text else { return html! {} };
     let indented = json::indent(text);
     let shown = indented.as_deref().unwrap_or(text);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use verdict_admin::views::{
     event::{EventView, TransitionView},
     transaction::TransactionView,
@@ -18,7 +18,7 @@ const TOP: f64 = 30.0;
 const BOTTOM: f64 = 26.0;
 
 #[allow(clippy::cast_precision_loss, reason = "spans are far below 2^52 ms")]
-pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Markup {
+pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Html {
     let steps: Vec<&TransitionView> = events.iter().filter_map(EventView::transition).collect();
     let (Some(&first), Some(&last)) = (steps.first(), steps.last()) else {
         return html! { p.notice { "This node has no time line of the transaction any more." } };

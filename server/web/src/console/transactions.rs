@@ -1,7 +1,7 @@
 //! Pages about transactions: the resources that they wait for, and a single one.
 
 use axum::{extract::Path, http::StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use verdict_admin::views::{
     event::{EventView, TransitionView, clock_time, describe},
@@ -20,7 +20,7 @@ use super::{
     layout::{TRANSACTIONS, ago, badge, deadline, nothing, number, show as show_page, show_within, span, timestamp},
     list,
     overview::lock_waits,
-    page::{Html, Page, Query},
+    page::{HtmlResult, Page, Query},
     saga, saga_calls, timeline,
 };
 use crate::common::{
@@ -30,7 +30,7 @@ use crate::common::{
 };
 
 /// What transactions wait for, a line for each.
-pub(super) async fn in_doubt(page: Page) -> Html {
+pub(super) async fn in_doubt(page: Page) -> HtmlResult {
     let mut blocked: Vec<_> = page.summary.blocked().collect();
     blocked.sort_by_key(|resource| std::cmp::Reverse(resource.oldest_ms));
     let body = html! {
@@ -71,7 +71,7 @@ pub(super) struct WaitingQuery {
 }
 
 /// The transactions that wait for one resource.
-pub(super) async fn waiting(page: Page, Path(name): Path<String>, Query(asked): Query<WaitingQuery>) -> Html {
+pub(super) async fn waiting(page: Page, Path(name): Path<String>, Query(asked): Query<WaitingQuery>) -> HtmlResult {
     let resource = parse_resource(name)?;
     let waiting = list::waiting_for(&page, &resource).await?;
     let state = page.summary.resources.iter().find(|it| it.resource == resource.as_str());
@@ -101,7 +101,7 @@ pub(super) struct Done {
     cancel: bool,
 }
 
-pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query<Done>) -> Html {
+pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query<Done>) -> HtmlResult {
     let xid = find_named(&page, &xid).await?;
     let status = page.visitor.cluster.get(xid).await?;
     let is_open = !matches!(status.state, State::Ended | State::Expired);
@@ -199,7 +199,7 @@ async fn undo_requests(page: &Page, xid: Xid) -> Vec<UndoRequest> {
     page.visitor.cluster.list_undos(ListUndosRequest { xid: xid.to_wire() }).await.unwrap_or_default().undos
 }
 
-fn state_line(transaction: &TransactionView, listed: Option<&ListedSaga>, is_open: bool) -> Markup {
+fn state_line(transaction: &TransactionView, listed: Option<&ListedSaga>, is_open: bool) -> Html {
     let (state, is_failing) = match listed {
         Some(saga) => (stage_name(saga.stage()), !saga.error.is_empty()),
         None => (state_words(transaction), errors::is_failing(transaction)),
@@ -218,7 +218,7 @@ fn state_line(transaction: &TransactionView, listed: Option<&ListedSaga>, is_ope
     }
 }
 
-fn actions(transaction: &TransactionView) -> Markup {
+fn actions(transaction: &TransactionView) -> Html {
     let address = format!("/transactions/{}", transaction.xid);
     html! {
         div.actions {
@@ -236,7 +236,7 @@ async fn find_ended(page: &Page, xid: Xid) -> Option<EndedView> {
     history::view(page.visitor.cluster.history(query).await.ok()?).transactions.pop()
 }
 
-fn recorded(ended: &EndedView) -> Markup {
+fn recorded(ended: &EndedView) -> Html {
     html! {
         p {
             "Ended " (ago(ended.ended_ms)) ". Resources: " (ended.resources.join(", "))
@@ -245,7 +245,7 @@ fn recorded(ended: &EndedView) -> Markup {
     }
 }
 
-fn steps_table(steps: &[&TransitionView], outcome: Option<&str>, is_open: bool) -> Markup {
+fn steps_table(steps: &[&TransitionView], outcome: Option<&str>, is_open: bool) -> Html {
     html! {
         details open[is_open] data-keep="steps" {
             summary { "Steps" }
@@ -269,7 +269,7 @@ fn steps_table(steps: &[&TransitionView], outcome: Option<&str>, is_open: bool) 
     }
 }
 
-fn explain(state: &str) -> Markup {
+fn explain(state: &str) -> Html {
     let text = match state {
         "UNKNOWN" => {
             "The cluster does not know this transaction yet. It learns of most transactions only when they ask to commit."
@@ -280,7 +280,7 @@ fn explain(state: &str) -> Markup {
     html! { p.notice { (text) } }
 }
 
-fn branches(transaction: &TransactionView) -> Markup {
+fn branches(transaction: &TransactionView) -> Html {
     let note = |branch: &BranchView| branch.reason.as_ref().map(reason_text).or_else(|| waiting_for(branch));
     html! {
         div.scroll tabindex="0" {

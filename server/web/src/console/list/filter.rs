@@ -1,7 +1,7 @@
 //! The filters of the list: in its address, as a form, and as queries to the cluster.
 
 use axum::http::Uri;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use verdict_admin::views::{
@@ -154,7 +154,7 @@ impl Filter {
         Ok(Search { open: has_open.then_some(open), ended: has_ended.then_some(ended) })
     }
 
-    pub(super) fn form(&self) -> Markup {
+    pub(super) fn form(&self) -> Html {
         let choice = |name: &str| html! { option selected[name == self.state] { (name) } };
         html! {
             form.filters.stacked method="get" action="/transactions" {

@@ -8,14 +8,14 @@ use axum::{
     http::{StatusCode, Uri},
     response::{IntoResponse as _, Response},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use verdict_admin::views::history::{self, PageView};
 use verdict_client::ResourceName;
 
 use self::{filter::Filter, open::OpenPage, rows::Row};
 use super::{
     layout::{TRANSACTIONS, alert, show as show_page, timestamp},
-    page::{Failure, Html, Page, Query},
+    page::{Failure, HtmlResult, Page, Query},
     resolve::forget_all_form,
     saga_actions,
 };
@@ -42,7 +42,7 @@ pub(super) async fn show(page: Page, uri: Uri, Query(filter): Query<Filter>) -> 
     Ok((status, show_page(TRANSACTIONS, &page, &body)).into_response())
 }
 
-async fn results(page: &Page, filter: &Filter, query: &str) -> Html {
+async fn results(page: &Page, filter: &Filter, query: &str) -> HtmlResult {
     let search = filter.search()?;
     let cluster = &page.visitor.cluster;
     let may_operate = page.summary.may_operate();
@@ -101,7 +101,7 @@ async fn results(page: &Page, filter: &Filter, query: &str) -> Html {
 /// The first page of the transactions that wait for a resource.
 pub(super) struct Waiting {
     /// None if nothing waits for it now.
-    pub(super) table: Option<Markup>,
+    pub(super) table: Option<Html>,
     /// Also true for an undo whose turn has not come.
     pub(super) has_any: bool,
 }
@@ -120,7 +120,7 @@ pub(super) async fn waiting_for(page: &Page, resource: &ResourceName) -> Result<
     Ok(Waiting { has_any: table.is_some() || has_later_undos, table })
 }
 
-fn gaps(ended: &PageView) -> Markup {
+fn gaps(ended: &PageView) -> Html {
     html! {
         @for gap in &ended.gaps {
             p.notice.warn {

@@ -1,6 +1,6 @@
 //! The table of the list. Open sagas, other open transactions and ended ones share its columns.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use verdict_admin::views::{
     history::EndedView,
     states::{FAILING, stage_name, state_words},
@@ -30,7 +30,7 @@ pub(super) struct Row {
     /// Of its decision.
     pub(super) log_index: Option<u64>,
     /// Its current step or its resources, with errors or the reason of its abort.
-    pub(super) details: Markup,
+    pub(super) details: Html,
     /// For a saga that can be selected: the numbers of the signals that it waits for.
     pub(super) signals: Option<String>,
 }
@@ -98,7 +98,7 @@ impl Row {
         }
     }
 
-    fn draw(&self, has_boxes: bool) -> Markup {
+    fn draw(&self, has_boxes: bool) -> Html {
         let name = if self.key.is_empty() { &self.xid } else { &self.key };
         html! {
             tr {
@@ -123,7 +123,7 @@ impl Row {
     }
 }
 
-pub(super) fn table(rows: &[Row], may_select: bool) -> Markup {
+pub(super) fn table(rows: &[Row], may_select: bool) -> Html {
     let has_boxes = may_select && rows.iter().any(|row| row.signals.is_some());
     html! {
         div.scroll tabindex="0" {
