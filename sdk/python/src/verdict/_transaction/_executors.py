@@ -27,7 +27,7 @@ def follow_into_executors() -> None:
             with in_scope(scope):
                 return work(*more, **options)
 
-        # From Python 3.14 on, a new thread can inherit the context, and would keep this transaction for later work.
+        # A new thread can inherit the context, and would keep this transaction for later work.
         with in_scope(None):
             return submit(pool, run_in_scope)
 
