@@ -27,7 +27,7 @@ def _probe(_: object) -> Iterator[str]:
     yield from missing(import_module("asyncpg.pool").PoolConnectionProxy, "_con")
 
 
-_INTERNALS = Internals("asyncpg", "0.29 to 0.32", _probe)
+_INTERNALS = Internals("asyncpg", "0.32", _probe)
 _watchers: weakref.WeakKeyDictionary[object, Callable[[str], None]] = weakref.WeakKeyDictionary()
 
 

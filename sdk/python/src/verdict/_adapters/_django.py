@@ -15,7 +15,7 @@ from ._libraries import driver_for
 from ._session import DatabaseSession
 
 _STATE = ("savepoint_ids", "run_on_commit", "commit_on_exit", "closed_in_transaction")
-_INTERNALS = Internals("django", "4.2 to 5.2", lambda each: missing(each, *_STATE, validate_no_broken_transaction=0))
+_INTERNALS = Internals("django", "6.1", lambda each: missing(each, *_STATE, validate_no_broken_transaction=0))
 
 
 class DjangoSession(DatabaseSession):

@@ -11,7 +11,7 @@ from typing import Any
 class Internals:
     """`probe` gets an object of the library and names what is missing. It runs once, and sends no statement.
 
-    `versions` are those for which the adapter is written. Any other that passes the probe is accepted.
+    `versions` names the tested versions. Any other that passes the probe is accepted.
     """
 
     def __init__(self, package: str, versions: str, probe: Callable[[Any], Iterable[str]]):

@@ -41,8 +41,8 @@ def _probe_exchange(_: object) -> Iterator[str]:
     yield from missing(import_module("psycopg.errors"), error_from_result=2)
 
 
-_GUARDS = Internals("psycopg", "3.2 to 3.3", lambda raw: missing(raw, "_num_transactions", "lock", wait=1))
-_EXCHANGE = Internals("psycopg", "3.2 to 3.3", _probe_exchange)
+_GUARDS = Internals("psycopg", "3.3", lambda raw: missing(raw, "_num_transactions", "lock", wait=1))
+_EXCHANGE = Internals("psycopg", "3.3", _probe_exchange)
 
 
 class Psycopg(Driver):

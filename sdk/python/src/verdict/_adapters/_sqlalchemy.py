@@ -45,7 +45,7 @@ def _probe_session(session: Any) -> Iterator[str]:
         yield "_connections"
 
 
-_VERSIONS = "2.0 to 2.1"
+_VERSIONS = "2.1"
 # The outbox and the inbox need only the first.
 _FLUSH = Internals("sqlalchemy", _VERSIONS, lambda session: missing(session, "_flushing"))
 _CONNECTION = Internals("sqlalchemy", _VERSIONS, _probe_connection)

@@ -15,7 +15,7 @@ from .._transaction._executors import follow_into_executors
 from .._transaction._scope import Call
 from ._statuses import counts_in_http
 
-_HTTPX = Internals("httpx", "0.27 to 0.29", lambda client: missing(client, _send_single_request=1))
+_HTTPX = Internals("httpx", "0.29", lambda client: missing(client, _send_single_request=1))
 
 
 def intercept[HttpClient](http: HttpClient, *, optional: bool = False) -> HttpClient:

@@ -21,7 +21,7 @@ from ..._transaction._scope import current_scope, in_scope
 from ._exclusive import ExclusiveConnection, borrowed
 from ._sharing import TAKEN_OUTSIDE, WAIT_SECONDS
 
-_INTERNALS = Internals("asyncpg", "0.29 to 0.32", lambda pool: missing(pool, _acquire=1))
+_INTERNALS = Internals("asyncpg", "0.32", lambda pool: missing(pool, _acquire=1))
 
 _resources: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 """The connections that the application has taken from a named pool."""

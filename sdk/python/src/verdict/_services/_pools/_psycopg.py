@@ -17,7 +17,7 @@ from ..._transaction._scope import current_scope, in_scope, is_for_async
 from ._exclusive import ExclusiveConnection, borrowed
 from ._sharing import TAKEN_OUTSIDE, WAIT_SECONDS
 
-_INTERNALS = Internals("psycopg", "3.2 to 3.3", lambda raw: missing(raw, _start_query=0, _exec_command=1))
+_INTERNALS = Internals("psycopg", "3.3", lambda raw: missing(raw, _start_query=0, _exec_command=1))
 
 
 def name_psycopg_pool(calls: Calls, resource: str, pool: Any) -> None:

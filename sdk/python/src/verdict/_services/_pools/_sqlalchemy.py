@@ -28,9 +28,7 @@ from ._streams import Stream, is_unbuffered
 from ._table_functions import refuse_write_beside_table
 from ._unflushed import watch_sessions
 
-_INTERNALS = Internals(
-    "sqlalchemy", "2.0 to 2.1", lambda engine: missing(engine.dialect, _set_connection_characteristics=2)
-)
+_INTERNALS = Internals("sqlalchemy", "2.1", lambda engine: missing(engine.dialect, _set_connection_characteristics=2))
 _QUERY = re.compile(r"[\s(]*(?:select|show)\b[^;]*;?\s*", re.IGNORECASE)
 _WORD_BEFORE_BRACKET = re.compile(r'([\w"`]+)\s*\(|\b(into)\b', re.IGNORECASE)
 # Any other function may write.

@@ -15,7 +15,7 @@ from ._objects import Objects, resources
 _UNFLUSHED = "{}: a session has unflushed changes at the end of the transaction: commit or roll back before that"
 _INTERNALS = Internals(
     "sqlalchemy",
-    "2.0 to 2.1",
+    "2.1",
     lambda orm: [
         *missing(orm.Session, _before_attach=3, _after_attach=3, _expunge_states=3),
         *missing(orm.InstanceState, "_deleted", _modified_event=4, _expire=3),

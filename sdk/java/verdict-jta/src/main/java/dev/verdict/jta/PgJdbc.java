@@ -10,7 +10,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 /** All uses of pgJDBC's internals, for one connection. Whatever the probe does not find has a safe substitute. */
 final class PgJdbc {
     private static final Logger LOG = System.getLogger(PgJdbc.class.getName());
-    private static final String VERSIONS = "42.6 to 42.7";
+    private static final String VERSIONS = "42.7";
     private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
 
     @FunctionalInterface

@@ -54,7 +54,7 @@ final class RedisCaches implements EvictionLog.Store, SmartLifecycle {
         if (ReflectionUtils.findField(RedisCacheManager.class, "cacheWriter") == null
                 || ReflectionUtils.findMethod(RedisCache.class, "createCacheKey", Object.class) == null
                 || ReflectionUtils.findMethod(RedisCache.class, "serializeCacheKey", String.class) == null) {
-            throw Libraries.unsupported("this Spring Data Redis", "3.1 to 4.2", "the members that lead to its keys");
+            throw Libraries.unsupported("this Spring Data Redis", "3.5 to 4.2", "the members that lead to its keys");
         }
     }
 

@@ -31,7 +31,7 @@ public final class SpringInternals {
     private static Object read(Object bean, String field) {
         DirectFieldAccessor fields = new DirectFieldAccessor(bean);
         if (!fields.isReadableProperty(field)) {
-            throw Libraries.unsupported("Spring " + SpringVersion.getVersion(), "6.0 to 7.1", field);
+            throw Libraries.unsupported("Spring " + SpringVersion.getVersion(), "6.2 to 7.1", field);
         }
         return fields.getPropertyValue(field);
     }
