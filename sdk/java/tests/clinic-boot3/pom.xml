@@ -6,7 +6,7 @@
   <parent>
     <groupId>dev.verdict</groupId>
     <artifactId>verdict-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
     <relativePath>../../pom.xml</relativePath>
   </parent>
   <artifactId>clinic-boot3</artifactId>
@@ -100,7 +100,7 @@
     <dependency>
       <groupId>org.mybatis</groupId>
       <artifactId>mybatis-spring</artifactId>
-      <version>3.0.5</version>
+      <version>3.0.6</version>
       <scope>test</scope>
     </dependency>
     <dependency>
