@@ -10,6 +10,13 @@ import { VERDICT, firstFreePort, freePort, waitFor } from "../../sdk/typescript/
 
 export { freePort, waitFor };
 
+/** Marks a file of the full tier. Its hooks would start servers even if all its tests were skipped. */
+export function exitUnlessFull() {
+  if (process.env.VERDICT_TEST_FULL === "1") return;
+  console.log("skipped: only the full tier has it: set VERDICT_TEST_FULL=1");
+  process.exit();
+}
+
 /** Prepares everything. While its database is lost it settles nothing. */
 class Museum {
   isLost = false;

@@ -2,7 +2,9 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { after, before, test } from "node:test";
-import { Cluster, openBrowser, waitFor } from "./cluster.js";
+import { Cluster, exitUnlessFull, openBrowser, waitFor } from "./cluster.js";
+
+exitUnlessFull();
 
 const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const WIDE = { width: 1280, height: 900 };

@@ -6,7 +6,9 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { tmpdir } from "node:os";
 import { after, before, test } from "node:test";
-import { Cluster, freePort, openBrowser, waitFor } from "./cluster.js";
+import { Cluster, exitUnlessFull, freePort, openBrowser, waitFor } from "./cluster.js";
+
+exitUnlessFull();
 
 const folder = mkdtempSync(`${tmpdir()}/transactions-`);
 const broken = new Set(["/payments", "/card"]);

@@ -124,6 +124,7 @@ def list_jobs(is_full: bool) -> list[Job]:
         job("build-go", "build", Load.SPARE, "setup-golang"),
         job("build-sqlx", "build", Load.SPARE),
         job("test", "test", Load.ALONE, *SERVERS, "setup-tools"),
+        job("newest-mariadb", "mariadb", Load.ALONE, *(TYPESCRIPT if is_full else SERVERS), "setup-tools"),
         *(file for file in files if file.load is Load.ALONE),
         job("java", "java", Load.SERVERS, *SERVERS, "build-java"),
         replace(job("go", "go", Load.SERVERS, *SERVERS, "build-go"), slots=2),

@@ -326,6 +326,7 @@ pub async fn nats_cluster() -> [BrokerServer; 3] {
 impl Drop for BrokerServer {
     fn drop(&mut self) {
         self.kill();
+        crate::logs::print_after_failure(&self.folder.path().join("server.log"));
         if let Some((port_mapper, _)) = &mut self.port_mapper {
             port_mapper.kill().unwrap();
             port_mapper.wait().unwrap();

@@ -9,6 +9,7 @@ pub mod broker_server;
 pub mod database_proxy;
 pub mod database_server;
 pub mod fake_node;
+pub mod logs;
 pub mod mariadb;
 pub mod ports;
 pub mod postgres;

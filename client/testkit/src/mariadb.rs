@@ -160,5 +160,6 @@ impl MariaDb {
 impl Drop for MariaDb {
     fn drop(&mut self) {
         self.kill();
+        crate::logs::print_after_failure(&self.folder.path().join("server.log"));
     }
 }

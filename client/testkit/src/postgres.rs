@@ -217,6 +217,7 @@ impl PostgresServer {
 
 impl Drop for PostgresServer {
     fn drop(&mut self) {
+        crate::logs::print_after_failure(&self.log());
         if let Some(mut process) = self.process.take() {
             // After SIGKILL its shared memory would stay. A test may have frozen it.
             for signal in [Signal::QUIT, Signal::CONT] {

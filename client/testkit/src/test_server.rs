@@ -181,13 +181,12 @@ async fn create_files(product: Product, folder: PathBuf, arguments: &Arguments) 
     let server = DatabaseServer::open(product, is_newest, folder, settings)?;
     if let Some(primary) = &arguments.standby_of {
         server.init_as_standby_of(primary).await?;
-    } else if is_postgres {
-        // Copies of a template would have the same system identifier.
-        server.init().await?;
-    } else {
-        server.init_from_template().await;
+        return Ok(server);
     }
-    if let Some(identifier) = arguments.system_identifier {
+    server.init_from_template().await;
+    if is_postgres {
+        // All copies of the template have the same identifier. SQL shows it as a signed number.
+        let identifier = arguments.system_identifier.unwrap_or_else(|| rand::random::<u64>() >> 1);
         server.set_system_identifier(identifier).await?;
     }
     Ok(server)

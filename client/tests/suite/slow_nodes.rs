@@ -39,7 +39,7 @@ async fn relay_with_delay(client: TcpStream, node: SocketAddr, delay: Duration) 
 
 #[tokio::test]
 #[ignore = "takes long"]
-async fn a_call_gets_through_although_all_probes_fail() {
+async fn a_call_gets_through_although_all_probes_fail_full_tier() {
     let node = Node::start(|_| Answer::State(v1::State::Active));
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let options = Options { deadline: Duration::from_secs(40), ..options(&[proxy.local_addr().unwrap()]) };

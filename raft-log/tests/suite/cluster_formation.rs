@@ -176,7 +176,7 @@ async fn a_node_that_lost_its_files_does_not_vote_before_it_has_everything() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_node_with_an_older_copy_of_its_files_does_not_vote_before_it_has_everything() {
+async fn a_node_with_an_older_copy_of_its_files_does_not_vote_before_it_has_everything_full_tier() {
     for node in [FOLLOWS, LEADS] {
         let mut world = OneBehind::new(node).await;
         world.replace_files(Some(world.copy.path()));

@@ -139,12 +139,14 @@ fn a_batch_fails_if_the_intruder_leaves_out_an_attempt() {
     }
 }
 
-/// Runs new seeds, from the current time on. `SIM_FIRST` and `SIM_SEEDS` choose others.
+/// Runs new seeds, from the commit's seed or else from the current time on. `SIM_FIRST` and `SIM_SEEDS` choose others.
 #[test]
 fn new_seeds_pass() {
     let clock = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs() * 1_000);
+    // The first tier has run the thousand seeds before these.
+    let of_commit = from_env("VERDICT_TEST_COMMIT_SEED").map(|seed| (seed + 1) * 1_000);
     for (kind, seeds) in NEW_SEEDS {
-        run(kind, from_env("SIM_FIRST").unwrap_or(clock), from_env("SIM_SEEDS").unwrap_or(seeds));
+        run(kind, from_env("SIM_FIRST").or(of_commit).unwrap_or(clock), from_env("SIM_SEEDS").unwrap_or(seeds));
     }
 }
 

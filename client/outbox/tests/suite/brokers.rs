@@ -20,7 +20,7 @@ mod rabbitmq {
     /// An event that no queue receives counts as not published.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs RabbitMQ"]
-    async fn events_wait_for_a_queue_and_for_room_in_it() {
+    async fn events_wait_for_a_queue_and_for_room_in_it_full_tier() {
         let broker = TestRabbitMq::start().await;
         let (_connection, channel) = broker.channel().await;
         channel.queue_delete(TestRabbitMq::QUEUE.into(), Default::default()).await.unwrap();
@@ -62,7 +62,7 @@ mod rabbitmq {
     #[cfg(feature = "sqlite")]
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs RabbitMQ"]
-    async fn a_message_that_comes_again_behind_later_ones_is_applied() {
+    async fn a_message_that_comes_again_behind_later_ones_is_applied_full_tier() {
         let broker = TestRabbitMq::start().await;
         broker.bind("classic", &[]).await;
         let outbox = MemoryOutbox::default();
@@ -146,7 +146,7 @@ mod nats {
     /// The leader of the stream is killed while events are published. Each is stored once.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs NATS"]
-    async fn events_survive_the_leader_of_their_stream() {
+    async fn events_survive_the_leader_of_their_stream_full_tier() {
         let mut servers = nats_cluster().await;
         let urls = servers.each_ref().map(|server| server.url());
         let context = jetstream::new(connect(&urls[..]).await.unwrap());

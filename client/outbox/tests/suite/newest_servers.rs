@@ -20,7 +20,7 @@ fn run_again(names: &[&str]) {
 
 #[test]
 #[ignore = "needs the newest PostgreSQL"]
-fn events_keep_their_order_with_the_newest_postgresql() {
+fn events_keep_their_order_with_the_newest_postgresql_full_tier() {
     run_again(&[
         "order::events_from_postgresql_keep_their_order",
         "databases::a_branch_in_doubt_in_postgresql_holds_back_its_own_event",
@@ -31,9 +31,9 @@ fn events_keep_their_order_with_the_newest_postgresql() {
 
 #[test]
 #[ignore = "needs MySQL"]
-fn events_keep_their_order_with_mysql() {
+fn events_keep_their_order_with_mysql_full_tier() {
     run_again(&[
-        "order::events_from_mariadb_keep_their_order",
+        "order::events_from_mariadb_keep_their_order_full_tier",
         "databases::a_branch_in_doubt_in_mariadb_holds_back_its_own_event",
     ]);
 }

@@ -41,14 +41,14 @@ async fn events_from_postgresql_keep_their_order() {
 #[cfg(feature = "mysql")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs MariaDB"]
-async fn events_from_mariadb_keep_their_order() {
+async fn events_from_mariadb_keep_their_order_full_tier() {
     events_keep_their_order(crate::common::mariadb::MariadbEntities::start(1).await, 12, MemoryBroker::default()).await;
 }
 
 #[cfg(feature = "sqlite")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn events_from_sqlite_keep_their_order() {
+async fn events_from_sqlite_keep_their_order_full_tier() {
     events_keep_their_order(SqliteEntities::create(1), 4, MemoryBroker::default()).await;
 }
 
@@ -63,7 +63,7 @@ async fn nats_stores_each_event_once() {
 #[cfg(all(feature = "redis", feature = "sqlite"))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Redis"]
-async fn redis_stores_each_event_once() {
+async fn redis_stores_each_event_once_full_tier() {
     let server = BrokerServer::start(Broker::Redis).await;
     events_keep_their_order(SqliteEntities::create(1), 4, TestRedis(server)).await;
 }
@@ -71,7 +71,7 @@ async fn redis_stores_each_event_once() {
 #[cfg(all(feature = "rabbitmq", feature = "sqlite"))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs RabbitMQ"]
-async fn rabbitmq_stores_each_event() {
+async fn rabbitmq_stores_each_event_full_tier() {
     events_keep_their_order(SqliteEntities::create(1), 4, crate::common::brokers::TestRabbitMq::start().await).await;
 }
 
@@ -79,7 +79,7 @@ async fn rabbitmq_stores_each_event() {
 #[cfg(all(feature = "kafka", feature = "sqlite"))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs librdkafka"]
-async fn kafka_stores_each_event() {
+async fn kafka_stores_each_event_full_tier() {
     let cluster = verdict_outbox::kafka::rdkafka::mocking::MockCluster::new(3).unwrap();
     // One partition, so that the test sees the order in which the messages were stored.
     cluster.create_topic("shop.entity.changed", 1, 3).unwrap();

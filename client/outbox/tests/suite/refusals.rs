@@ -59,7 +59,7 @@ fn assert_has_only(messages: &[Message], accepted: &[Event]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NATS"]
-async fn refusals_of_nats_are_parked() {
+async fn refusals_of_nats_are_parked_full_tier() {
     let users = "authorization {users: [{user: a, password: b, permissions: {publish: {deny: shop.0.secret}}}]}";
     let nats = TestNats(BrokerServer::start_configured(Broker::Nats, &format!("{users}\nno_auth_user: a")).await);
     let refused = [(event(TOPIC, 1).header("h", "x".repeat(70_000)), "headers"), (event("secret", 1), "Violation")];
@@ -173,7 +173,7 @@ async fn refusals_of_rabbitmq_are_parked_by_a_user_that_may_only_write() {
 #[cfg(feature = "kafka")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Kafka"]
-async fn refusals_of_kafka_are_parked_and_keys_keep_their_partitions() {
+async fn refusals_of_kafka_are_parked_and_keys_keep_their_partitions_full_tier() {
     use rdkafka::{
         Message as _, Offset, TopicPartitionList,
         admin::{AdminClient, AdminOptions, NewTopic, TopicReplication},

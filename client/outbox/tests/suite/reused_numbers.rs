@@ -62,7 +62,7 @@ async fn reused_numbers_in_postgresql() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs MariaDB"]
-async fn reused_numbers_in_mariadb() {
+async fn reused_numbers_in_mariadb_full_tier() {
     let shop = MariadbEntities::start(1).await;
     let run = async |sql: String| {
         let sql = sql.replace("NOW", "NOW()").replace("KEY", "`key`");
@@ -73,7 +73,7 @@ async fn reused_numbers_in_mariadb() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn reused_numbers_in_sqlite() {
+async fn reused_numbers_in_sqlite_full_tier() {
     let shop = SqliteEntities::create(1);
     let run = async |sql: String| shop.connect().execute_batch(&sql.replace("NOW", "1")).unwrap();
     check(&shop, "DELETE FROM verdict_outbox; DELETE FROM sqlite_sequence", run).await;

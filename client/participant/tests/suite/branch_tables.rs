@@ -44,20 +44,32 @@ async fn at_each_isolation(test: impl AsyncFn(&Service<'_>)) {
     }
 }
 
+async fn assert_conforms(server: &dyn Server, isolation: Isolation) {
+    let conforms = conformance::run(async || Service::new(server, isolation).await).await;
+    assert_eq!(conforms, Ok(()), "{} at {isolation:?}", server.dialect().name);
+}
+
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn branch_tables_conform_at_each_isolation() {
+async fn branch_tables_conform() {
+    for server in servers().await {
+        assert_conforms(&*server, server.dialect().default_isolation).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn branch_tables_conform_at_each_isolation_full_tier() {
     for server in servers().await {
         for isolation in Isolation::ALL {
-            let conforms = conformance::run(async || Service::new(&*server, isolation).await).await;
-            assert_eq!(conforms, Ok(()), "{} at {isolation:?}", server.dialect().name);
+            assert_conforms(&*server, isolation).await;
         }
     }
 }
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn conflicting_calls_to_two_processes_agree() {
+async fn conflicting_calls_to_two_processes_agree_full_tier() {
     at_each_isolation(async |service| {
         let other = service.open_again(service.options).await;
         assert_conflicting_calls_agree([&*service.table, &*other], 90).await;
@@ -327,7 +339,7 @@ async fn a_prepare_that_waits_for_a_purge_sees_the_new_horizon() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn finished_branches_behind_the_horizon_are_purged() {
+async fn finished_branches_behind_the_horizon_are_purged_full_tier() {
     in_each_database(async |service| {
         assert_purge_behind_the_horizon(&*service.table, async || service.rows().await).await;
     })

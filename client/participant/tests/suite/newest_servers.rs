@@ -20,13 +20,13 @@ fn run_again(arguments: &[&str]) {
 
 #[test]
 #[ignore = "needs the newest PostgreSQL"]
-fn the_tests_of_postgresql_pass_with_its_newest_version() {
+fn the_tests_of_postgresql_pass_with_its_newest_version_full_tier() {
     run_again(&["postgres", "failover::"]);
 }
 
 #[test]
 #[ignore = "needs MySQL"]
-fn the_tests_of_mariadb_pass_with_mysql() {
+fn the_tests_of_mariadb_pass_with_mysql_full_tier() {
     run_again(&[
         "mysql::",
         "mysql_agent::",

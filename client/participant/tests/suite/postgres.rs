@@ -57,7 +57,7 @@ async fn branches_are_prepared_and_settled_and_their_votes_carry_evidence() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn a_session_that_only_read_votes_read_only() {
+async fn a_session_that_only_read_votes_read_only_full_tier() {
     let bank = Bank::open(PREPARES).await;
     let reading = bank.transaction_with("SELECT * FROM account").await;
     assert_eq!(reading.commit().await.unwrap().outcome, Outcome::Committed);

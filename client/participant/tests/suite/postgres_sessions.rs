@@ -49,7 +49,7 @@ async fn deferred_triggers_run_as_the_role_that_did_the_work() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn session_state_is_reset_before_the_connection_returns_to_the_pool() {
+async fn session_state_is_reset_before_the_connection_returns_to_the_pool_full_tier() {
     let bank = Bank::open(PREPARES).await;
     bank.server.superuser("bank").await.batch_execute(TENANT).await.unwrap();
     let set = "SET ROLE tenant; SET search_path = 'tenant_17'; SELECT pg_advisory_lock(1); LISTEN news";

@@ -156,7 +156,7 @@ impl Api {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_method_refuses_a_wrong_token_and_before_that_a_long_list() {
-    let (cluster, api, mut with_lists) = (Cluster::start().await, Api::read(), BTreeSet::new());
+    let (cluster, api, mut with_lists) = (Cluster::start_single("").await, Api::read(), BTreeSet::new());
     let [token] = cluster.create_tenants(["shop"]);
     for (name, method) in &api.methods {
         let refused = call(&cluster, "wrong", name, &[]).await.expect_err(name);
@@ -275,7 +275,7 @@ async fn no_method_shows_a_frozen_saga_to_another_tenant_or_moves_it() {
 async fn no_method_shows_or_changes_the_saga_of_another_tenant() {
     let (service, api) = (WebService::start().await, Api::read());
     let config = format!("approval = 'signal'\n{}{}", service.table("pay"), service.table("mail"));
-    let cluster = Cluster::start_with_config(&config).await;
+    let cluster = Cluster::start_single(&config).await;
     let [own, other] = cluster.create_tenants(["shop", "bank"]);
     let cases = requests_about(cluster.client().new_xid());
     for method in multiplexed() {
@@ -303,8 +303,7 @@ async fn no_method_shows_or_changes_the_saga_of_another_tenant() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_method_tells_a_tenant_that_its_expired_commit_never_began() {
     let timeouts = "[timeouts]\nvote = '2s'\nmax_vote = '2s'\ntransaction = '2s'\ngrace = '2500ms'\n";
-    let cluster =
-        Cluster::start_with_config(&format!("[retention]\noutcomes = '3s'\nlifetime = '3s'\n{timeouts}")).await;
+    let cluster = Cluster::start_single(&format!("[retention]\noutcomes = '3s'\nlifetime = '3s'\n{timeouts}")).await;
     let [token] = cluster.create_tenants(["shop"]);
     let client = cluster.client_with(&token);
     // An outcome is dropped up to a minute after it has expired. Then nothing tells it from an xid that was never used.

@@ -62,7 +62,7 @@ pub(crate) fn ask_about(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_route_checks_the_size_then_the_token_and_then_its_lists() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let [token] = cluster.create_tenants(["shop"]);
     let (large, long) = (" ".repeat((2 << 20) + 1), json!({"branches": vec![0; 30_000]}).to_string());
     for route in routes(&cluster) {

@@ -129,7 +129,7 @@ fn connection_strings_name_hosts_or_are_refused() {
 /// The checksum of the file would hide these mutations from the readers of its sections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_sections_of_a_backup_are_refused_or_can_be_restored() {
-    let cluster = Cluster::start_with_config("approval = 'signal'\n").await;
+    let cluster = Cluster::start_single("approval = 'signal'\n").await;
     cluster.create_tenants(["shop"]);
     _ = commit(cluster.client().transaction(), &["seats", "wallet"], "1").await;
     for (last, wait) in [("wallet", "10s"), ("approval", "200ms")] {

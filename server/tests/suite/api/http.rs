@@ -87,8 +87,8 @@ async fn an_invalid_request_leaves_its_key_to_the_corrected_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_request_whose_body_does_not_arrive_ends() {
-    let cluster = Cluster::start().await;
+async fn a_request_whose_body_does_not_arrive_ends_full_tier() {
+    let cluster = Cluster::start_single("").await;
     let mut connection = TcpStream::connect(&cluster.http[&1]).unwrap();
     connection.set_read_timeout(Some(MAX_WAIT)).unwrap();
     connection.write_all(b"POST /v1/transactions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n").unwrap();
@@ -100,7 +100,7 @@ async fn a_request_whose_body_does_not_arrive_ends() {
 /// What a client is told when nobody answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_node_without_a_majority_lives_and_is_not_ready() {
+async fn a_node_without_a_majority_lives_and_is_not_ready_full_tier() {
     let mut cluster = Cluster::start().await;
     assert_eq!([get(&cluster, 1, "/livez").body, get(&cluster, 1, "/readyz").body], ["ok", "ready"]);
     let begun = post(&cluster, 1, "/v1/transactions", &json!({})).ok();
@@ -119,7 +119,7 @@ async fn a_node_without_a_majority_lives_and_is_not_ready() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_pages_of_other_sites_cause_are_refused() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let address = &cluster.http[&1];
     assert_eq!(http(address, "GET /v1/cluster", &[("Host", "evil.example")], "").status, 421);
     for (origin, status) in [("http://evil.example", 403), ("null", 403), (&format!("http://{address}"), 200)] {
@@ -391,7 +391,7 @@ async fn with_tls_each_visitor_has_the_rights_of_its_token() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reply_to_a_commit_shows_a_branch_that_has_ended_against_it() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let xid = http(&cluster.http[&1], "POST /v1/transactions", &[], "").ok()["xid"].as_str().unwrap().to_owned();
     assert!(!verdict_client::Xid::parse(&xid).unwrap().is_marked(), "callers of the HTTP API send no holds");
     let body = r#"{"branches": [{"number": 1, "resource": "seats"}, {"number": 2, "resource": "wallet"}]}"#;

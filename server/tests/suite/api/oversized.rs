@@ -18,7 +18,7 @@ fn is_logged(data: &Path, text: &str) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn a_long_list_reaches_neither_the_memory_nor_the_log_and_a_long_name_is_shortened() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let (verdict, leader) = (cluster.client(), cluster.leader().await);
     let channel = Channel::from_shared(format!("http://{}", cluster.nodes[&leader])).unwrap().connect().await.unwrap();
     let mut client = TransactionsClient::new(channel);
@@ -50,7 +50,7 @@ async fn a_long_list_reaches_neither_the_memory_nor_the_log_and_a_long_name_is_s
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn over_http_a_long_list_costs_little_and_an_error_quotes_little() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let leader = cluster.leader().await;
     let post = |body: String| {
         let reply =

@@ -6,7 +6,7 @@ use crate::support::{Cluster, http, stderr, stdout, verdict};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_settings_the_cluster_takes_can_be_applied_again() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let file = cluster.config(1).with_file_name("settings.toml");
     let apply = |text: &str| {
         fs::write(&file, text).unwrap();
@@ -50,7 +50,7 @@ fn nested_tables_with_dotted_keys_are_refused_by_their_whole_depth() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_body_that_is_too_deep_or_compressed_is_told_so() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let post = |headers: &[(&str, &str)], body: &str| http(&cluster.http[&1], "POST /v1/transactions", headers, body);
     for (depth, is_too_deep) in [(127, false), (128, true)] {
         let reply = post(&[], &format!("{{\"branches\": {}{}}}", "[".repeat(depth - 1), "]".repeat(depth - 1)));

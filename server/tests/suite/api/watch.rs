@@ -74,7 +74,7 @@ fn check_order(events: &[WatchEvent]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_watcher_gets_every_decision_once_while_each_node_is_killed_in_turn() {
+async fn a_watcher_gets_every_decision_once_while_each_node_is_killed_in_turn_full_tier() {
     let mut cluster = Cluster::start().await;
     let mut watch = cluster.client().watch(FROM_THE_BEGINNING);
     let load = start_load(&cluster);
@@ -162,7 +162,7 @@ async fn a_watch_starts_with_the_next_event_or_after_a_future_index() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_filter_selects_by_transaction_resource_or_outcome() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     let both = commit(verdict.transaction(), &["seats", "wallet"], "count").await;
     let refused = commit(verdict.transaction(), &["wallet"], "no").await;
@@ -213,7 +213,7 @@ async fn a_filter_selects_by_transaction_resource_or_outcome() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_node_that_started_from_a_snapshot_reports_a_gap() {
+async fn a_node_that_started_from_a_snapshot_reports_a_gap_full_tier() {
     let tables = "[log]\nsnapshot_every = 100\nkeep_entries = 10\n";
     let mut cluster = Cluster::start_with_config(tables).await;
     let leader = cluster.leader().await;
@@ -249,7 +249,7 @@ async fn a_node_that_started_from_a_snapshot_reports_a_gap() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_watcher_that_reads_too_slowly_gets_a_gap_for_the_events_that_it_missed() {
+async fn a_watcher_that_reads_too_slowly_gets_a_gap_for_the_events_that_it_missed_full_tier() {
     let tables = "[limits]\ntransitions = 200\n";
     let cluster = Cluster::start_with_config(tables).await;
     let leader = cluster.leader().await;

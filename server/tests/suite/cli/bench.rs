@@ -20,7 +20,7 @@ fn has_bench_resources(cluster: &Cluster) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn each_kind_of_work_commits_what_it_reports_and_leaves_nothing_behind() {
+async fn each_kind_of_work_commits_what_it_reports_and_leaves_nothing_behind_full_tier() {
     let cluster = Cluster::start().await;
     for (runs, work) in (1..).zip(["votes", "streams", "endpoints", "sagas"]) {
         let output =
@@ -52,7 +52,7 @@ async fn open_load_begins_its_rate_and_shows_progress_with_tls() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn failures_are_counted_and_an_interrupted_run_cleans_up() {
+async fn failures_are_counted_and_an_interrupted_run_cleans_up_full_tier() {
     let cluster = Cluster::start().await;
     for (line, problem) in [
         ("--payload 5000", "at most 4096"),
@@ -89,7 +89,7 @@ async fn failures_are_counted_and_an_interrupted_run_cleans_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn each_commit_takes_a_key_and_repeats_take_none() {
+async fn each_commit_takes_a_key_and_repeats_take_none_full_tier() {
     let cluster = Cluster::start().await;
     for (runs, work) in (1..).zip(["votes", "sagas"]) {
         let line = format!("bench --work {work} --keys --repeats 100 --clients 8 --warm-up 0s --count 200 -o json");
@@ -105,7 +105,7 @@ async fn each_commit_takes_a_key_and_repeats_take_none() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_repeat_whose_key_is_lost_is_reported() {
+async fn a_repeat_whose_key_is_lost_is_reported_full_tier() {
     let mut cluster = Cluster::start().await;
     let mut bench =
         verdict(words("bench --work votes --keys --repeats 100 --clients 2 --warm-up 0s --duration 3m --node"));

@@ -88,7 +88,7 @@ fn the_audit_finds_no_error_after_all_faults() {
 
 #[test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-fn the_audit_of_both_database_servers_finds_no_error_after_all_faults() {
+fn the_audit_of_both_database_servers_finds_no_error_after_all_faults_full_tier() {
     let folder = tempfile::tempdir().unwrap();
     let output = demo(folder.path(), DATABASES, 120).output().unwrap();
     let report = report(&output);
@@ -109,7 +109,7 @@ fn the_audit_of_both_database_servers_finds_no_error_after_all_faults() {
 /// The demo's users have no privileges beyond their own database, except `XA_RECOVER_ADMIN`.
 #[test]
 #[ignore = "needs the newest PostgreSQL and MySQL"]
-fn the_audit_holds_over_the_newest_postgresql_and_mysql_that_accept_only_tls() {
+fn the_audit_holds_over_the_newest_postgresql_and_mysql_that_accept_only_tls_full_tier() {
     let folder = tempfile::tempdir().unwrap();
     let [postgres, mysql] = [Product::Postgres, Product::Mysql].map(test_programs);
     let path = format!("{}:{}:{}", postgres.display(), mysql.display(), std::env::var("PATH").unwrap());
@@ -126,7 +126,7 @@ fn the_audit_holds_over_the_newest_postgresql_and_mysql_that_accept_only_tls() {
 /// The test takes a cent from a wallet, and leaves a foreign transaction prepared.
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn the_audit_detects_changes_from_outside() {
+async fn the_audit_detects_changes_from_outside_full_tier() {
     let folder = tempfile::tempdir().unwrap();
     let demo = start(folder.path(), DATABASES, 60, "kill -9 the leader");
     let dsn = |kind: &str| fs::read_to_string(folder.path().join(format!("kept/{kind}.dsn"))).unwrap();
@@ -164,7 +164,7 @@ fn end_with(signal: Signal, options: &[&str], text: &str) -> Option<i32> {
 
 #[test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-fn a_demo_that_is_interrupted_leaves_no_process_behind() {
+fn a_demo_that_is_interrupted_leaves_no_process_behind_full_tier() {
     for text in ["kill -9 the leader", "Setting up"] {
         assert_eq!(end_with(Signal::INT, DATABASES, text), Some(130), "{text}");
     }
@@ -172,7 +172,7 @@ fn a_demo_that_is_interrupted_leaves_no_process_behind() {
 
 #[test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-fn a_demo_that_is_killed_leaves_no_process_behind() {
+fn a_demo_that_is_killed_leaves_no_process_behind_full_tier() {
     end_with(Signal::KILL, &["--databases", "mariadb,postgres"], "kill -9 the leader");
 }
 

@@ -26,7 +26,7 @@ async fn a_reason_puts_no_escape_code_and_no_line_into_the_output_or_the_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_may_have_a_byte_order_mark_and_its_errors_name_the_field() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let post = |path: &str, body: &str| http(&cluster.http[&1], &format!("POST /v1/transactions{path}"), &[], body);
     let begun = post("", "\u{feff}{\"timeout\": \"30s\"}").ok();
     let resolve = format!("/{}/resolve", begun["xid"].as_str().unwrap());

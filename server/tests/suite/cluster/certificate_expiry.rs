@@ -25,7 +25,7 @@ async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn doctor_warns_before_the_expiry_and_nodes_are_unready_until_the_renewal() {
+async fn doctor_warns_before_the_expiry_and_nodes_are_unready_until_the_renewal_full_tier() {
     let mut shop = Shop::open().await;
     shop.kill();
     let ports = free_addresses(3);

@@ -86,7 +86,7 @@ async fn wait_for_answer(address: &str, node: &str, code: i32, answer: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_node_cannot_stop_until_a_lagging_one_has_caught_up() {
+async fn a_node_cannot_stop_until_a_lagging_one_has_caught_up_full_tier() {
     let (network, addresses) = (Network::default(), (1..).zip(free_addresses(3)).collect::<BTreeMap<_, _>>());
     let start = |node| LocalNode::start_at(node, addresses.clone(), |_, it| it.transport = Arc::new(network.clone()));
     let _nodes = join_all((1..=3).map(start)).await;

@@ -84,7 +84,7 @@ fn run_command(shop: &Shop, line: &str) -> Result<String, String> {
 /// The client and the participant are configured with the founder only, which is removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_cluster_grows_and_shrinks_under_load_without_a_failed_call() {
+async fn a_cluster_grows_and_shrinks_under_load_without_a_failed_call_full_tier() {
     let mut shop = Shop::open_at(vec![new_address()]).await;
     let _participants = shop.attach(&["seats"]).await;
     let client = shop.connect(shop.create("client", "checkout"));

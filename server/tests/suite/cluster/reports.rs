@@ -24,7 +24,7 @@ async fn doctor_finds_no_clock_fault_at_a_follower_without_a_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_restarted_node_serves_only_after_its_replay() {
+async fn a_restarted_node_serves_only_after_its_replay_full_tier() {
     let mut cluster = Cluster::start().await;
     let client = cluster.client();
     for _ in 0..300 {

@@ -29,7 +29,7 @@ async fn a_new_cluster_has_the_highest_version_and_shows_it() {
 /// I17
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_node_whose_ledger_differs_is_reported() {
+async fn a_node_whose_ledger_differs_is_reported_full_tier() {
     const DIGEST_EVERY: Duration = Duration::from_secs(60);
     let mut cluster = Cluster::start_with_config("[log]\nsnapshot_every = 5\n").await;
     assert!(cluster.run(1, &["cluster", "limits", "set", "keys=7"]).status.success());

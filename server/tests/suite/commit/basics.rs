@@ -57,7 +57,7 @@ async fn the_outcome_follows_from_the_votes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_aborts_at_its_deadline_and_a_late_participant_keeps_no_reservation() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     cluster.control("wallet").prepare.close();
     let mut booking = verdict.transaction();

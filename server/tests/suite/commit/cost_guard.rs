@@ -116,7 +116,7 @@ fn allocations_of_a_client_and_a_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn bytes_in_the_log() {
+async fn bytes_in_the_log_full_tier() {
     let cluster = Cluster::start_attached().await;
     let (verdict, data) = (cluster.client(), cluster.data_folder(cluster.leader().await));
     // A segment is filled with zeros before it is used. Each of the two appends is padded to a sector.

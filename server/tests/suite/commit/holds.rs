@@ -121,7 +121,7 @@ fn marked_xids_match_the_vectors_of_all_sdks() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn a_slow_prepare_commits_although_the_runtime_is_blocked_and_the_leader_freezes() {
+async fn a_slow_prepare_commits_although_the_runtime_is_blocked_and_the_leader_freezes_full_tier() {
     let test = Test::start("").await;
     let (verdict, leader) = (test.cluster.client(), test.cluster.leader().await);
     let (mut transfer, (vote, may_vote)) = (verdict.transaction(), tokio::sync::oneshot::channel());
@@ -143,7 +143,7 @@ async fn a_slow_prepare_commits_although_the_runtime_is_blocked_and_the_leader_f
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn a_dropped_commit_is_aborted_although_another_tenant_holds_it() {
+async fn a_dropped_commit_is_aborted_although_another_tenant_holds_it_full_tier() {
     let test = Test::start("").await;
     let [own, other] = test.cluster.create_tenants(["shop", "bank"]);
     let verdict = test.cluster.client_with(&own);
@@ -166,7 +166,7 @@ async fn a_dropped_commit_is_aborted_although_another_tenant_holds_it() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn without_holds_the_grace_period_counts_from_the_prepare_under_any_leader() {
+async fn without_holds_the_grace_period_counts_from_the_prepare_under_any_leader_full_tier() {
     let mut test = Test::start("").await;
     let verdict = test.cluster.client().without_holds();
     let (mut debit, mut credit) = (verdict.transaction(), verdict.transaction());
@@ -207,7 +207,7 @@ async fn the_timeout_can_be_raised_and_no_hold_outlasts_the_grace_period() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn the_pause_that_an_overloaded_follower_has_given_binds_the_next_leader_and_no_other_tenant() {
+async fn the_pause_that_an_overloaded_follower_has_given_binds_the_next_leader_and_no_other_tenant_full_tier() {
     let test = Test::start("").await;
     let [shop, bank] = test.cluster.create_tenants(["shop", "bank"]);
     let file = tempfile::Builder::new().suffix(".toml").tempfile().unwrap().into_temp_path();

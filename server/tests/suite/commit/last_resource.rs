@@ -7,7 +7,7 @@ use verdict_client::{CallError, Outcome, State};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_branch_commits_in_one_phase() {
-    let cluster = Cluster::start_with_config(STEADY_LEADER).await;
+    let cluster = Cluster::start_single(STEADY_LEADER).await;
     let verdict = cluster.client();
     let before = cluster.last_index().await;
     let mut booking = verdict.transaction();
@@ -30,7 +30,7 @@ async fn a_single_branch_commits_in_one_phase() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_resource_is_called_only_after_all_others_have_voted_yes() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     let prepare_seats = &cluster.control("seats").prepare;
     prepare_seats.close();

@@ -72,7 +72,7 @@ async fn an_operator_resolves_a_branch_whose_database_is_lost_and_forgets_the_tr
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_decides_a_transaction_whose_last_resource_is_lost() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     cluster.control("wallet").commit_one_phase.close();
     let mut booking = cluster.client().transaction();
     let seats = booking.add(name("seats"), "work".into()).unwrap();

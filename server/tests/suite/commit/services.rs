@@ -12,7 +12,7 @@ use crate::support::{Cluster, name};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_branch_with_a_payload_commits_only_if_its_call_succeeds() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let (caller, service) = (cluster.client(), cluster.client());
     for (status, commits) in [(StatusCode::SERVICE_UNAVAILABLE, 0), (StatusCode::OK, 1)] {
         let verdict = service.clone();

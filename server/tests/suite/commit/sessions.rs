@@ -55,7 +55,7 @@ async fn an_idempotency_key_belongs_to_one_transaction_until_that_is_aborted_als
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_instance_of_a_session_fences_the_old_one() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     let old = verdict.open_session("till 3").await.unwrap();
     let open = old.begin(TIMEOUT).await.unwrap();

@@ -139,13 +139,13 @@ async fn after_a_failover_under_load_nobody_is_needed_until_only_the_former_prim
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs MariaDB"]
-async fn after_a_switchover_of_mariadb_one_command_frees_an_orphan() {
+async fn after_a_switchover_of_mariadb_one_command_frees_an_orphan_full_tier() {
     confirm_after_switchover(Product::Mariadb).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs MySQL"]
-async fn after_a_switchover_of_mysql_one_command_frees_an_orphan() {
+async fn after_a_switchover_of_mysql_one_command_frees_an_orphan_full_tier() {
     confirm_after_switchover(Product::Mysql).await;
 }
 

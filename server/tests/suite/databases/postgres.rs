@@ -257,7 +257,8 @@ async fn a_database_that_is_down_delays_no_other_and_its_branches_are_settled_wh
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL"]
-async fn a_branch_in_a_database_with_another_identity_is_not_presumed_aborted_until_an_operator_confirms_it() {
+async fn a_branch_in_a_database_with_another_identity_is_not_presumed_aborted_until_an_operator_confirms_it_full_tier()
+{
     let server = PostgresServer::start(PREPARES).await;
     server.database("bank").await;
     let mut cluster = start_cluster(&[("bank", &server)], "identity = \"4711/1\"\n").await;
@@ -367,7 +368,7 @@ async fn a_branch_without_evidence_that_the_sweep_has_committed_is_no_hazard() {
     server.database("bank").await;
     let tables = database_tables(&[("bank", "postgres", server.dsn_file("bank"))], "");
     // So that the sweep always comes before the coordinator's own call.
-    let cluster = Cluster::start_with_config(&format!("{tables}[timeouts]\nsettle_grace = '8s'\n")).await;
+    let cluster = Cluster::start_single(&format!("{tables}[timeouts]\nsettle_grace = '8s'\n")).await;
     let mut payment = cluster.client().transaction();
     let prepare = format!("BEGIN; {PAY}; PREPARE TRANSACTION '{}'", cluster.postgres_gid(payment.xid()).await);
     server.client("bank").await.batch_execute(&prepare).await.unwrap();

@@ -15,7 +15,7 @@ async fn an_abort_says_when_a_statement_may_have_committed() {
     let server = PostgresServer::start(&["max_prepared_transactions=10"]).await;
     server.database("bank").await;
     let tables = database_tables(&[("bank", "postgres", server.dsn_file("bank"))], "");
-    let cluster = Cluster::start_with_config(&tables).await;
+    let cluster = Cluster::start_single(&tables).await;
     let verdict = cluster.client();
     let bank = Postgres::open(&verdict, name("bank"), pool(&server.dsn(APP, "bank"), 4).unwrap()).await.unwrap();
     let bank = bank.without_commit_guard();
@@ -75,7 +75,7 @@ async fn a_branch_that_was_ended_by_hand_against_the_decision_fails_the_commit()
     let server = PostgresServer::start(&["max_prepared_transactions=10"]).await;
     server.database("bank").await;
     let tables = database_tables(&[("bank", "postgres", server.dsn_file("bank"))], "");
-    let cluster = Cluster::start_with_config(&tables).await;
+    let cluster = Cluster::start_single(&tables).await;
     let (verdict, pool) = (cluster.client(), pool(&server.dsn(APP, "bank"), 4).unwrap());
     let operator = pool.get().await.unwrap();
     let bank = Postgres::open(&verdict, name("bank"), pool).await.unwrap();

@@ -29,7 +29,7 @@ async fn pay(verdict: &Verdict, bank: &Postgres) -> Decision {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL"]
-async fn a_copy_of_the_database_is_refused_before_prepare_and_a_restart_is_not() {
+async fn a_copy_of_the_database_is_refused_before_prepare_and_a_restart_is_not_full_tier() {
     let mut server = PostgresServer::start(PREPARES).await;
     server.database("bank").await;
     // It has the same system identifier, and the same names.
@@ -120,7 +120,7 @@ async fn the_case_of_a_name_counts_where_it_counts_for_the_server() {
         ("exact", "mysql", exact.url_file()),
         ("lenient", "mysql", lenient.url_file()),
     ];
-    let cluster = Cluster::start_with_config(&database_tables(&resources, "")).await;
+    let cluster = Cluster::start_single(&database_tables(&resources, "")).await;
     let verdict = cluster.client();
     let open = async |resource, server: &MariaDb| {
         Mysql::open(&verdict, name(resource), mysql::pool(&server.url("root", "Bank"), 1).unwrap()).await

@@ -65,7 +65,7 @@ impl ResourceManager for Broker {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn the_leader_lists_and_rolls_back_what_a_dead_instance_has_prepared() {
+async fn the_leader_lists_and_rolls_back_what_a_dead_instance_has_prepared_full_tier() {
     let mut cluster =
         Cluster::start_with_config("orders = 'xa'\n[timeouts]\nvote = '1s'\nmax_vote = '2s'\ngrace = '4s'\n").await;
     let (verdict, broker) = (cluster.client(), Arc::<Broker>::default());
@@ -88,7 +88,7 @@ async fn the_leader_lists_and_rolls_back_what_a_dead_instance_has_prepared() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tx_cancel_frees_a_listed_branch_and_says_when_the_list_is_cut() {
-    let cluster = Cluster::start_with_config("orders = 'xa'\n").await;
+    let cluster = Cluster::start_single("orders = 'xa'\n").await;
     let (verdict, broker) = (cluster.client(), Arc::<Broker>::default());
     broker.0.lock().extend((0..101).map(|_| (BranchId { xid: verdict.transaction().xid(), number: 1 }, None)));
     let _instance = broker.attach(&verdict, "orders");
@@ -289,7 +289,7 @@ async fn a_deposed_leader_acknowledges_no_doubt_that_the_log_lacks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_sweep_leaves_a_branch_to_the_coordinator_that_waits_for_its_answer() {
-    let cluster = Cluster::start_with_config("orders = 'xa'\n[timeouts]\nsettle_grace = '5s'\n").await;
+    let cluster = Cluster::start_single("orders = 'xa'\n[timeouts]\nsettle_grace = '5s'\n").await;
     let (verdict, broker) = (cluster.client(), Arc::<Broker>::default());
     let _instance = broker.attach(&verdict, "orders");
     let mut transaction = verdict.transaction();

@@ -64,7 +64,7 @@ async fn a_repeat_of_an_aborted_saga_runs_anew_only_if_nothing_is_left_of_it() {
     };
     let tables =
         [without_undo("sms", "POST"), without_undo("price", "GET"), service.table("rooms"), service.table("pay")];
-    let cluster = Cluster::start_with_config(&tables.concat()).await;
+    let cluster = Cluster::start_single(&tables.concat()).await;
     service.answer("pay", Answer::With(402, "declined"));
     let run = async |first: &str| -> Value {
         let body = json!({"steps": [{"resource": first}, {"resource": "pay"}], "wait": "20s"}).to_string();

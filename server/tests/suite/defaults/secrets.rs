@@ -24,7 +24,7 @@ fn create_token(cluster: &Cluster, name: &str, role: &str) -> String {
 async fn a_reader_sees_no_body_of_a_service_on_any_route() {
     let service = WebService::start().await;
     let tables = [service.table("pay"), service.table("stock"), service.table("mail") + "attempts = 1\n"];
-    let cluster = Cluster::start_with_config(&tables.concat()).await;
+    let cluster = Cluster::start_single(&tables.concat()).await;
     service.answer("pay", Answer::With(402, "card 4242x4242 is declined"));
     for failing in ["stock", "mail"] {
         service.answer(failing, Answer::With(500, "cannot parse 4242x4242"));
@@ -67,7 +67,7 @@ async fn a_reader_sees_no_body_of_a_service_on_any_route() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_participant_sees_only_the_outcome_of_a_foreign_saga() {
     let service = WebService::start().await;
-    let cluster = Cluster::start_with_config(&["pay", "slow", "mail"].map(|it| service.table(it)).concat()).await;
+    let cluster = Cluster::start_single(&["pay", "slow", "mail"].map(|it| service.table(it)).concat()).await;
     service.answer("pay", Answer::With(200, "4242x4242"));
     service.answer("slow", Answer::Later);
     service.answer("mail", Answer::With(400, "4242x4242"));

@@ -13,7 +13,7 @@ const LOGIN: &str = "\u{feff}\n<!DOCTYPE html><title>Sign in</title>";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_customers_note_reads_no_earlier_result() {
     let service = WebService::start().await;
-    let cluster = Cluster::start_with_config(&(service.table("pay") + &service.table("mail"))).await;
+    let cluster = Cluster::start_single(&(service.table("pay") + &service.table("mail"))).await;
     service.answer("pay", Answer::With(200, r#"{"card": "tok_4242"}"#));
     let steps = |note| json!([{"resource": "pay"}, {"resource": "mail", "payload": {"items": [{"note": note}]}}]);
 
@@ -31,7 +31,7 @@ async fn a_web_page_is_no_success_unless_a_rule_says_so() {
     let service = WebService::start().await;
     let legacy = service.table("legacy") + "action_replies = [{ status = [200], means = 'done' }]\n";
     let tables = [service.table("pay"), service.table("flask"), service.table("mail"), legacy];
-    let cluster = Cluster::start_with_config(&tables.concat()).await;
+    let cluster = Cluster::start_single(&tables.concat()).await;
     service.answer("legacy", Answer::Html(LOGIN));
     service.answer("flask", Answer::Html("ok"));
     service.answer("mail", Answer::With(202, ""));

@@ -56,7 +56,7 @@ fn requests(method: u8, path: &str, count: u32) -> Vec<u8> {
 
 #[tokio::test]
 #[ignore = "measures time, so it needs an idle machine"]
-async fn thousands_of_calls_on_each_connection() {
+async fn thousands_of_calls_on_each_connection_full_tier() {
     let cluster = Cluster::start().await;
     let (leader, calls) = (cluster.leader().await, requests(POST, "/verdict.v1.Operator/ClusterStatus", 4_000));
     check_burst(&cluster.client(), &cluster.nodes[&leader], 16, &calls, 400_000).await;
@@ -88,7 +88,7 @@ async fn tls_handshakes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures time, so it needs an idle machine"]
-async fn hundreds_of_busy_connections() {
+async fn hundreds_of_busy_connections_full_tier() {
     let cluster = Cluster::start().await;
     let leader = Channel::from_shared(format!("http://{}", cluster.nodes[&cluster.leader().await])).unwrap();
     let term = async |mut client: OperatorClient<Channel>| {

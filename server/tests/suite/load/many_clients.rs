@@ -84,7 +84,7 @@ fn violations(best: &[[Latency; 2]]) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures time, so it needs an idle machine"]
-async fn latency_grows_at_most_linearly_with_the_number_of_waiting_clients() {
+async fn latency_grows_at_most_linearly_with_the_number_of_waiting_clients_full_tier() {
     let cluster = Cluster::start().await;
     let clients: Vec<Verdict> =
         (0..CLIENTS[3]).map(|_| cluster.client().with_deadline(Duration::from_secs(60))).collect();

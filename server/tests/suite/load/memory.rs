@@ -130,7 +130,7 @@ impl CappedNode {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn with_open_bytes_used_up_a_node_restarts_and_is_backed_up_within_its_memory() {
+async fn with_open_bytes_used_up_a_node_restarts_and_is_backed_up_within_its_memory_full_tier() {
     let mut node = CappedNode::start().await;
     let client = node.connect().await;
     let mut sagas = Vec::new();
@@ -158,7 +158,7 @@ async fn with_open_bytes_used_up_a_node_restarts_and_is_backed_up_within_its_mem
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn hundreds_of_large_requests_at_once_stay_within_the_memory_of_a_full_node() {
+async fn hundreds_of_large_requests_at_once_stay_within_the_memory_of_a_full_node_full_tier() {
     let node = CappedNode::start().await;
     let sagas = node.submit_at_once(600).await;
     assert!((SAGAS..600).contains(&sagas.len()), "{}", sagas.len());

@@ -114,7 +114,7 @@ async fn after_the_pause_of_a_participant_new_work_commits_and_nothing_stays_ope
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_participant_with_too_many_calls_gets_no_new_work_but_begun_work_and_other_participants_go_on() {
+async fn a_participant_with_too_many_calls_gets_no_new_work_but_begun_work_and_other_participants_go_on_full_tier() {
     let cluster = Cluster::start_attached().await;
     let (verdict, seats) = (cluster.client(), cluster.control("seats"));
     // Its commit waits behind all the sagas.

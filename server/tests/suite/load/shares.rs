@@ -36,7 +36,7 @@ async fn the_size_of_a_saga_is_checked_before_its_payloads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_silent_web_service_takes_neither_all_files_nor_those_of_another() {
+async fn a_silent_web_service_takes_neither_all_files_nor_those_of_another_full_tier() {
     let service = WebService::start().await;
     let config = format!("{}{}[log]\nsnapshot_every = 20\n", service.table("slow"), service.table("quick"));
     let mut cluster = Cluster::start_with_config(&config).await;
@@ -63,7 +63,7 @@ async fn a_silent_web_service_takes_neither_all_files_nor_those_of_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn the_long_sagas_of_one_tenant_leave_bytes_for_all_other_work() {
+async fn the_long_sagas_of_one_tenant_leave_bytes_for_all_other_work_full_tier() {
     let mut cluster = Cluster::start_with_config("approval = 'signal'\n[limits]\nopen_bytes = 120000\n").await;
     let [shop, bank] = cluster.create_tenants(["shop", "bank"]);
     let address = cluster.http[&1].clone();

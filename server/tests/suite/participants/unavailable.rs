@@ -86,7 +86,7 @@ async fn a_hanging_participant_gets_few_calls_under_load_and_is_called_again_soo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reason_of_an_abort_contains_the_participants_error() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     cluster.control("seats").fail_prepares(usize::MAX);
     let mut transaction = cluster.client().transaction();
     transaction.set_vote_timeout(Duration::from_secs(3));

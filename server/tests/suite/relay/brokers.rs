@@ -122,7 +122,7 @@ async fn redis_gets_every_event_through_a_kill_and_a_new_password() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs RabbitMQ"]
-async fn rabbitmq_gets_every_event_through_a_kill_and_a_new_password() {
+async fn rabbitmq_gets_every_event_through_a_kill_and_a_new_password_full_tier() {
     let mut server = BrokerServer::start_secured(BrokerKind::RabbitMq, PASSWORDS[0]).await;
     let rabbitmq = RabbitMq::at(endpoint(&server), "shop");
     rabbitmq.connect(0).await.unwrap();
@@ -141,7 +141,7 @@ async fn rabbitmq_gets_every_event_through_a_kill_and_a_new_password() {
 #[cfg(feature = "kafka")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Kafka"]
-async fn kafka_gets_every_event_through_a_kill_and_a_new_password() {
+async fn kafka_gets_every_event_through_a_kill_and_a_new_password_full_tier() {
     use verdict_outbox::kafka::{
         Kafka,
         rdkafka::{

@@ -133,7 +133,7 @@ async fn settings_of_redis_that_change_at_run_time_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Redis"]
-async fn a_redis_without_config_is_asked_for_its_disk_also_after_a_repeat() {
+async fn a_redis_without_config_is_asked_for_its_disk_also_after_a_repeat_full_tier() {
     let settings = "appendonly yes\nappendfsync no\nrename-command CONFIG HIDDEN";
     let server = BrokerServer::start_stock_redis(true, settings).await;
     let relay = start_relay("redis", &server.url(), "").await;
@@ -289,7 +289,7 @@ async fn a_new_stream_outlives_the_disk_of_one_of_three_nats_servers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NATS"]
-async fn a_stream_with_one_replica_gets_three_and_outlives_a_disk() {
+async fn a_stream_with_one_replica_gets_three_and_outlives_a_disk_full_tier() {
     lose_one_of_three_disks(Some(stream_config())).await;
 }
 
@@ -378,7 +378,7 @@ mod kafka {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs Kafka"]
-    async fn in_a_cluster_of_kafka_events_wait_for_two_replicas() {
+    async fn in_a_cluster_of_kafka_events_wait_for_two_replicas_full_tier() {
         let first = BrokerServer::start_configured(BrokerKind::Kafka, "auto.create.topics.enable=false").await;
         let admin: AdminClient<_> = config(&first).create().unwrap();
         let create = async |name: &str, replicas: &[i32]| {

@@ -16,7 +16,7 @@ const UNREADABLE: &str =
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NATS"]
-async fn metrics_follow_an_unreadable_row_until_it_is_discarded_with_a_reason() {
+async fn metrics_follow_an_unreadable_row_until_it_is_discarded_with_a_reason_full_tier() {
     let nats = BrokerServer::start(Broker::Nats).await;
     let mut relay = RelayProcess::prepare("nats", &nats.url(), "");
     relay.database.execute_batch(UNREADABLE).unwrap();
@@ -142,7 +142,7 @@ async fn the_commands_and_the_relay_work_with_databases_that_accept_only_tls() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs RabbitMQ"]
-async fn an_event_for_rabbitmq_is_named_while_it_waits_and_redriven_after_its_limit_is_raised() {
+async fn an_event_for_rabbitmq_is_named_while_it_waits_and_redriven_after_its_limit_is_raised_full_tier() {
     let rabbitmq = BrokerServer::start(Broker::RabbitMq).await;
     let mut relay = RelayProcess::prepare("rabbitmq", &rabbitmq.url(), "max_message_bytes = 10");
     let unroutable = Event::new("a", "trip 7", "");

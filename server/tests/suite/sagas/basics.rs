@@ -50,7 +50,7 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_saga_runs_its_steps_in_order_with_the_results_of_those_before_and_once_for_its_key() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     let make = || {
         let mut saga = verdict.saga("booking 1");
@@ -94,7 +94,7 @@ async fn the_outcome_of_a_saga_needs_two_appends_and_with_a_pivot_three() {
 /// A client repeats its key while its first saga is being undone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn undo_is_repeated_in_order_and_then_the_key_is_free() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     let mut saga = two_steps(&verdict, "booking 1");
     saga.step(refusing("tickets")).unwrap();
@@ -277,7 +277,7 @@ async fn a_saga_that_cannot_be_carried_out_is_refused_before_its_first_step() {
 /// An operator records a refund by hand while the service is down, and then it comes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_step_that_was_undone_by_hand_delays_no_other_and_is_not_undone_again() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     let mut saga = two_steps(&verdict, "booking 1");
     saga.step(refusing("tickets")).unwrap();
@@ -302,7 +302,7 @@ async fn a_step_that_was_undone_by_hand_delays_no_other_and_is_not_undone_again(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_step_that_was_undone_by_hand_and_by_its_service_is_reported() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     let mut saga = two_steps(&verdict, "booking 1");
     saga.step(refusing("tickets")).unwrap();
@@ -321,7 +321,7 @@ async fn a_step_that_was_undone_by_hand_and_by_its_service_is_reported() {
 /// The sender of a message dies, after its local transaction has committed or rolled back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_is_sent_if_and_only_if_the_senders_transaction_commits() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     for (commits, sender_dies) in [(true, false), (true, true), (false, false), (false, true)] {
         let key = format!("order, commits: {commits}, dies: {sender_dies}");

@@ -34,7 +34,7 @@ async fn wait_for_line(cluster: &Cluster, command: &str, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_of_any_form_names_its_saga() {
-    let cluster = Cluster::start_with_config(APPROVAL).await;
+    let cluster = Cluster::start_single(APPROVAL).await;
     let steps = json!([{"resource": "approval"}]);
     let [new, old] = [cluster.client().new_xid(), cluster.expired_xid()].map(|xid| xid.to_string());
     for key in ["order-400", "8782c370-8c33-410a-917f-b9b27ba6d85c", &new, &old] {
@@ -67,7 +67,7 @@ async fn a_key_of_any_form_names_its_saga() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_finds_a_saga_that_is_being_undone_or_belongs_to_one_tenant() {
     let service = WebService::start().await;
-    let cluster = Cluster::start_with_config(&format!("{APPROVAL}{}", service.table("rooms"))).await;
+    let cluster = Cluster::start_single(&format!("{APPROVAL}{}", service.table("rooms"))).await;
     service.answer("undo-rooms", Answer::With(503, ""));
     let saga = start(&cluster, "trip", &json!([{"resource": "rooms"}, {"resource": "approval"}])).to_string();
     wait_for_line(&cluster, "tx list", &["waiting for approval"]).await;
@@ -94,7 +94,7 @@ async fn a_key_finds_a_saga_that_is_being_undone_or_belongs_to_one_tenant() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancel_reports_that_the_pivot_is_deciding() {
     let service = WebService::start().await;
-    let cluster = Cluster::start_with_config(&service.table("pay")).await;
+    let cluster = Cluster::start_single(&service.table("pay")).await;
     service.answer("pay", Answer::Later);
     let saga = start(&cluster, "order", &json!([{"resource": "pay", "kind": "PIVOT"}]));
     cluster.wait_for("it is sent", |_| service.count("POST /pay") > 0).await;
@@ -113,7 +113,7 @@ async fn a_cancel_reports_that_the_pivot_is_deciding() {
 async fn parked_cancel_aborts_a_saga_whose_pivot_was_never_sent() {
     let pay =
         format!("[web.pay]\naction = 'http://{}/pay'\nundo = 'none'\nkey_lifetime = '4s'\n", free_addresses(1)[0]);
-    let cluster = Cluster::start_with_config(&(pay + STEADY_LEADER)).await;
+    let cluster = Cluster::start_single(&(pay + STEADY_LEADER)).await;
     let saga = start(&cluster, "order", &json!([{"resource": "pay", "kind": "PIVOT"}]));
     wait_for_error(&cluster, saga, "parked").await;
     wait_for_line(&cluster, "tx list", &["order", "needs an operator"]).await;

@@ -97,7 +97,7 @@ async fn sagas_that_do_not_need_an_absent_participant_are_not_delayed() {
 /// A refund while the service behind it is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_is_down_delays_the_undo_before_it_unless_all_are_undone_at_once() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_single("").await;
     let verdict = cluster.client();
     for at_once in [false, true] {
         let mut saga = two_steps(&verdict, &format!("at once: {at_once}"));

@@ -38,8 +38,7 @@ fn postdated_xids_match_the_vectors_of_all_sdks() {
 /// A client opens its session while its saga waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_sagas_delay_no_session_take_no_room_from_other_work_and_cause_no_inquiries() {
-    let cluster =
-        Cluster::start_with_config("approval = 'signal'\n[limits]\nopen = 3\nbranches_per_resource = 2\n").await;
+    let cluster = Cluster::start_single("approval = 'signal'\n[limits]\nopen = 3\nbranches_per_resource = 2\n").await;
     let verdict = cluster.client();
     let _first = verdict.open_session("checkout").await.unwrap();
     let mut xids = Vec::new();
@@ -94,7 +93,7 @@ async fn after_all_waiting_sagas_are_cancelled_no_timer_or_call_is_left() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn many_waiting_sagas_reach_a_late_node_in_sections_of_their_own_and_outlast_a_restart() {
+async fn many_waiting_sagas_reach_a_late_node_in_sections_of_their_own_and_outlast_a_restart_full_tier() {
     let config = "approval = 'signal'\n[log]\nsnapshot_every = 10\nkeep_entries = 2\n";
     let mut cluster = Cluster::start_with_config(config).await;
     let verdict = cluster.client();

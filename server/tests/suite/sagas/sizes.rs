@@ -61,7 +61,7 @@ fn echoes(verdict: &Verdict, key: &str, inputs: impl IntoIterator<Item = String>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_longest_inputs_and_results_arrive_whole_and_more_gets_a_clear_error() {
-    let cluster = Cluster::start_with_config("echo = 'stream'\n").await;
+    let cluster = Cluster::start_single("echo = 'stream'\n").await;
     let verdict = cluster.client();
     let (_echo, memory) = attach_echo(&verdict);
     let input = "i".repeat(LONGEST);

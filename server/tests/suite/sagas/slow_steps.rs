@@ -18,7 +18,7 @@ fn slow() -> Duration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn slow_steps_and_their_slow_undos_finish() {
+async fn slow_steps_and_their_slow_undos_finish_full_tier() {
     static BEGUN: AtomicUsize = AtomicUsize::new(0);
     static FINISHED: AtomicUsize = AtomicUsize::new(0);
     // An ordinary web service: it joins nothing, and stops a request whose caller has left.

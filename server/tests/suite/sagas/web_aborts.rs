@@ -162,7 +162,7 @@ async fn each_kind_of_request_is_parked_when_its_key_expires_and_then_needs_forc
 async fn status_422_is_no_refusal_while_an_earlier_attempt_may_run() {
     let service = WebService::start().await;
     let rule = "action_replies = [{ status = [422], at = 'code', is = ['invalid'], means = 'refused' }]\n";
-    let cluster = Cluster::start_with_config(&(service.table("pay") + rule)).await;
+    let cluster = Cluster::start_single(&(service.table("pay") + rule)).await;
     service.answer("pay", Answer::With(504, ""));
     let body = json!({"steps": [{"resource": "pay", "longest_pause": "100ms"}], "wait": "0s"}).to_string();
     let saga = xid(&http(&cluster.http[&1], "POST /v1/sagas", &[], &body).ok());

@@ -135,7 +135,7 @@ async fn doctor_advises_to_list_a_lasting_4xx_and_the_refusal_then_names_its_ste
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn equal_json_is_a_repeat_and_other_json_is_pointed_to_the_first_saga() {
     let service = WebService::start().await;
-    let cluster = Cluster::start_with_config(&service.table("pay")).await;
+    let cluster = Cluster::start_single(&service.table("pay")).await;
     let post = |payload: &str| {
         let body = format!(r#"{{"steps": [{{"resource": "pay", "payload": {payload}}}], "wait": "20s"}}"#);
         http(&cluster.http[&1], "POST /v1/sagas", &[("Idempotency-Key", "order 1")], &body)

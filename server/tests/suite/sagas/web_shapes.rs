@@ -81,7 +81,7 @@ async fn values_are_encoded_for_their_places_and_a_missing_one_refuses_the_saga(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_value_in_the_reply_decides_and_a_reply_that_cannot_be_read_does_not() {
+async fn a_value_in_the_reply_decides_and_a_reply_that_cannot_be_read_does_not_full_tier() {
     let service = WebService::start().await;
     let cluster = Cluster::start_with_config(&(from_manual("checkout", &service) + &service.table("ship"))).await;
     service.answer("payments", Answer::With(200, r#"{"resultCode": "Refused"}"#));
@@ -141,7 +141,7 @@ async fn keys_have_their_forms_and_only_declared_references_are_filled_in() {
     let service = WebService::start().await;
     let pay = service.table("pay") + "key_form = 'uuid'\nkey_field = 'key'\n";
     let mail = service.table("mail") + "key_form = 'quoted'\nreferences = 'declared'\n";
-    let cluster = Cluster::start_with_config(&(pay + &mail + &service.table("ship"))).await;
+    let cluster = Cluster::start_single(&(pay + &mail + &service.table("ship"))).await;
     service.answer("pay", Answer::With(200, r#"{"id": 7, "secret": "a"}"#));
     let note = json!({"$result": "1/secret"});
     let steps = json!([

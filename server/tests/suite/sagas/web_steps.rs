@@ -275,7 +275,7 @@ async fn a_web_service_keeps_its_kind_until_its_steps_have_ended() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_early_approval_does_not_start_the_time_of_the_next_step() {
     let service = WebService::start().await;
-    let cluster = Cluster::start_with_config(&format!("approval = 'signal'\n{}", service.table("pay"))).await;
+    let cluster = Cluster::start_single(&format!("approval = 'signal'\n{}", service.table("pay"))).await;
     service.answer("pay", Answer::Later);
     let steps = json!([{"resource": "pay"}, {"resource": "approval"}, {"resource": "seats", "give_up_after": "3s"}]);
     let post = |path: &str, body: Value| {

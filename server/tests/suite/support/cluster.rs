@@ -1,4 +1,4 @@
-//! Three `verdict serve` processes on loopback, with three participants in this process.
+//! Three `verdict serve` processes on loopback, or one, with three participants in this process.
 
 use std::{
     collections::BTreeMap,
@@ -50,7 +50,12 @@ impl Cluster {
 
     /// Appends `config` to the configuration of each node, below `[resources]`.
     pub(crate) async fn start_with_config(config: &str) -> Self {
-        Self::start_all(config, &[], &[]).await
+        Self::start_all(3, config, &[], &[]).await
+    }
+
+    /// For a test in which neither leadership nor replication matters. No election can disturb it on a busy machine.
+    pub(crate) async fn start_single(config: &str) -> Self {
+        Self::start_all(1, config, &[], &[]).await
     }
 
     /// All participants open streams, and have done so when this returns.
@@ -67,27 +72,27 @@ impl Cluster {
 
     /// The participants in `by_stream` open streams. Those in `absent` are configured to, and do not run.
     pub(crate) async fn start_by_stream(by_stream: &[&str], absent: &[&str]) -> Self {
-        Self::start_all("", by_stream, absent).await
+        Self::start_all(3, "", by_stream, absent).await
     }
 
     /// As [`Self::start_by_stream`], with [`STEADY_LEADER`].
     pub(crate) async fn start_steady(by_stream: &[&str], absent: &[&str]) -> Self {
-        let cluster = Self::start_all(STEADY_LEADER, by_stream, absent).await;
+        let cluster = Self::start_all(3, STEADY_LEADER, by_stream, absent).await;
         cluster.wait_until_attached(cluster.leader().await).await;
         cluster
     }
 
     /// One participant is configured to open a stream, and does not run.
     pub(crate) async fn start_without(resource: &str, config: &str) -> Self {
-        Self::start_all(config, &[], &[resource]).await
+        Self::start_all(3, config, &[], &[resource]).await
     }
 
-    async fn start_all(config: &str, by_stream: &[&str], absent: &[&str]) -> Self {
+    async fn start_all(size: u64, config: &str, by_stream: &[&str], absent: &[&str]) -> Self {
         let mut addresses = free_addresses(6).into_iter();
         let mut cluster = Self {
             data: tempfile::tempdir().unwrap(),
-            nodes: (1..=3).zip(addresses.by_ref()).collect(),
-            http: (1..=3).zip(addresses).collect(),
+            nodes: (1..=size).zip(addresses.by_ref()).collect(),
+            http: (1..=size).zip(addresses).collect(),
             environment: BTreeMap::new(),
             processes: BTreeMap::new(),
             participants: RESOURCES.into_iter().map(|name| (name, Memory::new(Effects::default()))).collect(),
@@ -139,6 +144,9 @@ impl Cluster {
         };
         let all_agree = async || {
             let Some(first) = view(1).await else { return false };
+            if self.nodes.len() == 1 {
+                return true;
+            }
             sleep(LONGEST_ELECTION_TIMEOUT).await;
             [view(1).await, view(2).await, view(3).await] == [Some(first); 3]
         };

@@ -3,16 +3,21 @@
 use std::{
     fs::{self, File},
     ops::{Deref, DerefMut},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
+
+use verdict_testkit::logs::print_after_failure;
 
 use super::limited_verdict;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_verdict");
 
 /// Killed when it is dropped, as with `kill -9`.
-pub(crate) struct NodeProcess(Child);
+pub(crate) struct NodeProcess {
+    child: Child,
+    log: PathBuf,
+}
 
 impl NodeProcess {
     /// Its log is appended to the file beside `config` that ends with `.log`.
@@ -42,9 +47,10 @@ impl NodeProcess {
     }
 
     fn spawn(mut program: Command, config: &Path, adjust: impl FnOnce(&mut Command) -> &mut Command) -> Self {
-        let log = File::options().create(true).append(true).open(config.with_extension("log")).unwrap();
+        let log = config.with_extension("log");
+        let output = File::options().create(true).append(true).open(&log).unwrap();
         program.args(["serve", "--config"]).arg(config).env_clear().stdin(Stdio::null());
-        Self(adjust(program.stdout(Stdio::null()).stderr(log)).spawn().unwrap())
+        Self { child: adjust(program.stdout(Stdio::null()).stderr(output)).spawn().unwrap(), log }
     }
 }
 
@@ -52,19 +58,20 @@ impl Deref for NodeProcess {
     type Target = Child;
 
     fn deref(&self) -> &Child {
-        &self.0
+        &self.child
     }
 }
 
 impl DerefMut for NodeProcess {
     fn deref_mut(&mut self) -> &mut Child {
-        &mut self.0
+        &mut self.child
     }
 }
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
+        drop(self.child.kill());
+        drop(self.child.wait());
+        print_after_failure(&self.log);
     }
 }

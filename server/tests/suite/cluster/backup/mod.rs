@@ -145,7 +145,7 @@ async fn a_vote_that_only_the_survivor_has_decides_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
+async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation_full_tier() {
     let mut cluster = Cluster::start().await;
     let token = succeeded(&cluster.admin_command("token create till --role client"));
     let file = cluster.backup_file();

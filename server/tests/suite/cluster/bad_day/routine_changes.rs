@@ -36,7 +36,7 @@ async fn assert_dead_application_is_cleared(cluster: &Cluster, server: &Postgres
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL"]
-async fn after_a_switchover_only_forgotten_transactions_wait_also_under_restarted_nodes() {
+async fn after_a_switchover_only_forgotten_transactions_wait_also_under_restarted_nodes_full_tier() {
     let mut primary = start_postgres(&[]).await;
     let (standby, file) = (primary.start_standby().await, primary.dsn_file("bank"));
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port, standby.port);

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
 import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
@@ -43,7 +44,6 @@ import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
-import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.FieldSource;
@@ -223,11 +223,11 @@ class BranchTableTest {
         }
     }
 
-    /** It starts a JVM for each case. */
-    @EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes minutes")
+    /** It starts a JVM for each case, so only the full tier has both databases. */
     @ParameterizedTest(autoCloseArguments = false)
     @FieldSource("SERVERS")
     void passesTheParticipantCheck(DatabaseServer server, @TempDir Path folder) throws Exception {
+        assumeTrue(server.isPostgres() || "1".equals(System.getenv("VERDICT_TEST_FULL")));
         int port = TestCluster.freePort();
         String program = "exec '%s/bin/java' -Xmx64m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 dev.verdict.Work %d '%s'"
                 .formatted(System.getProperty("java.home"), port, Schemas.url(server));

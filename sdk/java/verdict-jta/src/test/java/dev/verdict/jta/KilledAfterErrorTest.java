@@ -17,8 +17,10 @@ import java.util.concurrent.atomic.AtomicReference;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 
 /** An instance is killed after a commit has failed, and another one finds the branch missing. */
+@EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes long")
 class KilledAfterErrorTest extends ScriptedBase {
     /** Arguments: the nodes, a resource of its own, whose connection fails, and the error. */
     static final class Instance {

@@ -8,8 +8,10 @@ import dev.verdict.v1.Settlement;
 import java.util.UUID;
 import javax.transaction.xa.XAException;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 
 /** A prepared branch that is missing when it has to roll back may have been committed by hand. */
+@EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes long")
 class MissingAtRollbackTest extends ScriptedBase {
     private UUID beginAbort() throws Exception {
         b.fail("prepare", XAException.XA_RBROLLBACK);

@@ -21,10 +21,12 @@ import java.util.stream.Collectors;
 import javax.sql.DataSource;
 import javax.sql.XADataSource;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 
 /** The users of a transaction's connection see the settings that they would with a driver's connection for each. */
+@EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes long")
 class SettingsSwitchTest extends ServersBase {
     private static final List<String> POSTGRES = List.of("setSchema", "SET search_path TO %s", "SET SCHEMA '%s'",
             "/* tenant */ set local SEARCH_PATH = %s, public", "RESET search_path", "SET ROLE %s", "RESET ROLE",
