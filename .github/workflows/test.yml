@@ -56,7 +56,7 @@ jobs:
       image: rust:1.100-bookworm
       # Tests make namespaces and mounts, and trace processes. PostgreSQL and Chromium use shared memory.
       options: --init --privileged --shm-size=2g
-    timeout-minutes: 360
+    timeout-minutes: 135
     steps:
       - uses: actions/checkout@v6
         with:
@@ -85,8 +85,7 @@ jobs:
           restore-keys: downloads-${{ matrix.step }}-
 
       - name: Run the step
-        # GitHub ends a job after 360 minutes. This leaves time to keep the logs.
-        timeout-minutes: ${{ inputs.full && 345 || 90 }}
+        timeout-minutes: 120
         env:
           STEP: ${{ matrix.step }}
         run: bash .ci/test ${MODE:+"$MODE"} "$STEP"
