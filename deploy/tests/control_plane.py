@@ -8,7 +8,9 @@ import secrets
 import ssl
 import subprocess
 
-from common import ROOT, free_ports, testkit
+from rig import ROOT
+from rig.ports import free_ports, is_listening
+from rig.waits import wait_for
 
 PROGRAMS = ROOT / "target/servers/containers/bin"
 
@@ -40,7 +42,7 @@ class ControlPlane(contextlib.ExitStack):
             f"--listen-client-urls={clients} --advertise-client-urls={clients} --listen-peer-urls={peers}",
             f"--initial-advertise-peer-urls={peers} --initial-cluster=default={peers} --unsafe-no-fsync",
         )
-        self.wait_for("etcd listens", lambda: testkit.is_listening(clients.removeprefix("http://")))
+        self.wait_for("etcd listens", lambda: is_listening(clients.removeprefix("http://")))
         self.serve(
             "kube-apiserver",
             f"--etcd-servers={clients} --bind-address=127.0.0.1 --secure-port={self.port} --cert-dir=.",
@@ -69,7 +71,7 @@ class ControlPlane(contextlib.ExitStack):
                 assert server.poll() is None, (self.folder / f"{name}.log").read_text()[-2000:]
             return condition()
 
-        return testkit.wait_for(what, check, 120, 0.1)
+        return wait_for(what, check, 120, 0.1)
 
     def is_ready(self):
         with contextlib.suppress(OSError):

@@ -13,8 +13,9 @@ import unittest
 from pathlib import Path
 
 import yaml
-from common import GIVEN, ROOT, run, wait_for
+from common import GIVEN, run, wait_for
 from machines import Machine, enter_own_network, publish_names
+from rig import ROOT
 
 OBSTACLE = enter_own_network()
 HELM, COMPOSE = (ROOT / "target/servers/containers/bin" / name for name in ("helm", "docker-compose"))

@@ -8,8 +8,9 @@ import unittest
 from pathlib import Path
 
 import yaml
-from common import ROOT, run
+from common import run
 from control_plane import ControlPlane
+from rig import ROOT
 
 FOLDER = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory()))
 CHART, RELEASED = ROOT / "deploy/helm", FOLDER / "deploy/helm"

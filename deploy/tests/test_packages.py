@@ -15,7 +15,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from common import GIVEN, ROOT, free_ports, run
+from common import GIVEN, run
+from rig import ROOT
+from rig.ports import free_ports
 
 PACK = [sys.executable, ROOT / "deploy/package.py"]
 KINDS = ["tar.gz", "deb", "whl"]

@@ -13,7 +13,8 @@ import tomllib
 import unittest
 from pathlib import Path
 
-from common import GIVEN, ROOT, run
+from common import GIVEN, run
+from rig import ROOT
 
 PYTHON_COMMITS = """
 from verdict.testing import Node

@@ -7,7 +7,6 @@ import base64
 import json
 import re
 import subprocess
-import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -15,9 +14,11 @@ from typing import NamedTuple
 
 import psycopg
 import verdict
-
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-from servers import BINARY, ROOT, Cluster, Server, execute, query, wait_for
+from rig import BINARY, ROOT
+from rig.cluster import Cluster
+from rig.queries import sql
+from rig.servers import Server
+from rig.waits import wait_for
 
 JARS = ROOT / "target/servers/debezium"
 JAVA = ["java", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{JARS}/*"]
@@ -88,7 +89,7 @@ class Debezium(unittest.TestCase):
         (self.folder / "relay.toml").write_text('[database]\nkind = "postgres"\ndsn_file = "shop.dsn"\n')
         subprocess.run([BINARY, "outbox", "init", "--lanes", "3"], cwd=self.folder, check=True)
         for statement in read_documented("sql").splitlines():
-            execute(self.url, statement)
+            sql(self.url, statement)
 
     def start_engine(self) -> Engine:
         engine = Engine(self.folder, self.port)
@@ -134,8 +135,8 @@ class Debezium(unittest.TestCase):
         self.assertEqual(engine.read_until(expected[-1]), expected)
 
         self.assertEqual(engine.stop(), 0)
-        execute(self.url, "COMMIT PREPARED 'late'")
-        execute(self.url, "ROLLBACK PREPARED 'aborted'")
+        sql(self.url, "COMMIT PREPARED 'late'")
+        sql(self.url, "ROLLBACK PREPARED 'aborted'")
         missed = [late, self.commit(b"while stopped")]
         engine = self.start_engine()
         # Delivery is at least once.
@@ -145,7 +146,7 @@ class Debezium(unittest.TestCase):
         # The engine rewrites this file in place, so a kill can leave it empty.
         (self.folder / "offsets").write_bytes(b"")
         active = "SELECT active FROM pg_replication_slots"
-        wait_for("the slot is free", lambda: not query(self.url, active)[0])
+        wait_for("the slot is free", lambda: not sql(self.url, active)[0][0])
         new = [self.commit(b"while killed"), self.commit_in_two_databases()]
         arrived = self.start_engine().read_until(new[-1])
         self.assertEqual([each for each in arrived if each not in expected + missed], new)

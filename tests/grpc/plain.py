@@ -10,11 +10,10 @@ from typing import Any
 
 import grpc
 
-sys.path += [str(Path(__file__).resolve().parents[2] / folder) for folder in ("sdk/python/tests", "examples/python")]
-from servers import Cluster, free_ports, is_listening, wait_for
+sys.path.append(str(Path(__file__).resolve().parents[2] / "examples/python"))
 from verdict_api import new_xid, pb, services
 
-__all__ = ["Cluster", "free_ports", "is_listening", "new_xid", "pb", "services", "wait_for"]
+__all__ = ["new_xid", "pb", "services"]
 
 PATIENCE = 60
 

@@ -7,17 +7,15 @@ Serves the participant itself, and checks which calls it gets. Needs grpcio-refl
 
 import os
 import signal
-import sys
 import time
 from concurrent import futures
-from pathlib import Path
 
 import grpc
 from google.protobuf import descriptor_pool, message_factory
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
-
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-from servers import Cluster, free_ports, wait_for
+from rig.cluster import Cluster
+from rig.ports import free_ports
+from rig.waits import wait_for
 
 
 class Api:

@@ -9,7 +9,6 @@ with gzip, and prints "reply HEX" or "status NUMBER".
 
 import re
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -20,12 +19,12 @@ from typing import Any
 
 import grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
-from plain import PATIENCE, commit, free_ports, is_listening, pb, saga, serve, services, wait_for
-from testkit import BINARY, ROOT
+from plain import PATIENCE, commit, pb, saga, serve, services
+from rig import BINARY, ROOT
+from rig.ports import free_ports, is_listening
+from rig.proxy import Proxy
+from rig.waits import wait_for
 from verdict.testing import Node
-
-sys.path.append(str(ROOT / "tests/scenarios"))
-from proxy import Proxy
 
 STOCK, JARS = ROOT / "tests/grpc/stock", ROOT / "target/servers/grpc/*"
 PROGRAMS = {

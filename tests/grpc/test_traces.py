@@ -18,7 +18,10 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
-from plain import PATIENCE, Cluster, commit, free_ports, pb, saga, serve, services, wait_for
+from plain import PATIENCE, commit, pb, saga, serve, services
+from rig.cluster import Cluster
+from rig.ports import free_ports
+from rig.waits import wait_for
 
 SPANS, PROVIDER = InMemorySpanExporter(), TracerProvider()
 PROVIDER.add_span_processor(SimpleSpanProcessor(SPANS))

@@ -1,30 +1,30 @@
 """The processes of one test, with a folder, a loopback address and a clock of their own."""
 
+import functools
 import os
 import secrets
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
-import testkit
+from rig import BINARY as BINARY
+from rig import processes, waits
+from rig.ports import is_listening
+from rig.servers import Server
+from rig.tiers import IS_FULL
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-BINARY = testkit.BINARY
-FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
-PATIENCE_SECONDS = 90
-
-
-def wait_for[Value](what: str, condition: Callable[[], Value | None], pause: float = 0.05) -> Value:
-    return testkit.wait_for(what, condition, PATIENCE_SECONDS, pause)
+FULL = IS_FULL
+PATIENCE_SECONDS = waits.LIMIT
+wait_for = functools.partial(waits.wait_for, seconds=PATIENCE_SECONDS)
+stop = functools.partial(processes.stop, seconds=PATIENCE_SECONDS)
 
 
 class Machine(ExitStack):
@@ -62,11 +62,7 @@ class Machine(ExitStack):
         """The variables that give a process this machine's wall clock."""
         if not self.offset_seconds:
             return {}
-        libraries = [*Path("/usr").glob("lib*/*/faketime/libfaketime.so.1")]
-        libraries += Path("/usr").glob("lib*/faketime/libfaketime.so.1")
-        assert libraries, "install the package libfaketime"
-        offset = f"{self.offset_seconds:+d}"
-        return {"LD_PRELOAD": str(libraries[0]), "FAKETIME": offset, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        return processes.fake_clock("libfaketime.so.1", FAKETIME=f"{self.offset_seconds:+d}")
 
     def start(
         self, name: str, *command: object, env: Mapping[str, str] | None = None, **options: Any
@@ -81,13 +77,13 @@ class Machine(ExitStack):
     def serve(self, name: str, *command: object, **options: Any) -> subprocess.Popen[bytes]:
         """Starts a process, and waits until it listens at the address of this name."""
         process = self.start(name, *command, **options)
-        wait_for(f"{name} listens", lambda: process.poll() is not None or testkit.is_listening(self.address(name)))
+        wait_for(f"{name} listens", lambda: process.poll() is not None or is_listening(self.address(name)))
         assert process.poll() is None, self.log(name)
         return process
 
     def start_server(self, *arguments: str) -> str:
         """Starts a database or a broker, and returns its connection string."""
-        return self.enter_context(testkit.Server(*arguments)).url
+        return self.enter_context(Server(*arguments)).url
 
     def attempt(
         self, *command: object, env: Mapping[str, str] | None = None, **options: Any
@@ -109,19 +105,12 @@ class Machine(ExitStack):
         return {**inherited, **own, **(more or {})}
 
     def _print_logs(self, kind: type[BaseException] | None, *_: object) -> None:
-        for log in sorted(self.folder.glob("*.log")) if kind else []:
-            print(f"--- {log.name}\n{self.log(log.stem)[-1500:]}", file=sys.stderr)
+        if kind:
+            processes.print_logs(self.folder)
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is None:
         process.kill()
         process.wait()
-        # libfaketime removes its files only at a normal exit.
-        for name in ("faketime_shm", "sem.faketime_sem"):
-            Path(f"/dev/shm/{name}_{process.pid}").unlink(missing_ok=True)
-
-
-def stop(process: subprocess.Popen[bytes], signal: int = 2) -> None:
-    process.send_signal(signal)
-    process.wait(PATIENCE_SECONDS)
+        processes.remove_clock_files(process)

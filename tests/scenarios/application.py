@@ -21,7 +21,8 @@ import threading
 from concurrent.futures import Future
 from pathlib import Path
 
-from fixtures import LIMIT, start
+from rig.processes import start
+from rig.waits import LIMIT
 
 DRIVERS = Path(__file__).with_name("drivers")
 SDKS = {

@@ -1,30 +1,22 @@
 """What the tests of failovers and restores share: two databases, three nodes, and the list of losses."""
 
 import contextlib
-import os
+import functools
 import re
 import tempfile
 import time
-import unittest
-import urllib.request
 import uuid
 from pathlib import Path
 
 import points  # noqa: F401 - finds the programs of MySQL
 import pymysql
-import replicated
-import servers
-from fixtures import LIMIT
-from operated import FOUNDERS, Operated
-from servers import free_ports
+from rig import replicated, waits
+from rig.cluster import FOUNDERS
+from rig.configs import database_settings
+from rig.operated import Operated
 
-IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
-only_in_full = unittest.skipUnless(IS_FULL, "only a full run has it")
-
-
-def wait_for(what, condition):
-    """Most conditions start a program."""
-    return servers.wait_for(what, condition, LIMIT, pause=0.25)
+# Most conditions start a program.
+wait_for = functools.partial(waits.wait_for, seconds=waits.LIMIT, pause=0.25)
 
 
 class Failovers(Operated):
@@ -35,23 +27,13 @@ class Failovers(Operated):
     def begin(self, *settings):
         stack = self.enterContext(contextlib.ExitStack())
         self.bank, self.shop = self.kind(stack), replicated.Postgres(stack)
-        self.files, self.http = (
-            Path(stack.enter_context(tempfile.TemporaryDirectory())),
-            free_ports(3),
-        )
+        self.files = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # Only a busy machine would cause an election.
         lines = ['log.election_max = "2s"', *settings]
         for name, database in (("bank", self.bank), ("shop", self.shop)):
-            (self.files / name).write_text(database.url)
-            lines += [f'resources.{name} = "{database.url.split(":")[0]}"']
-            lines += [f'databases.{name}.dsn_file = "{self.files / name}"']
-        self.found(*lines)
+            lines += database_settings(name, database.url, self.files)
+        self.found(*lines, has_http=True)
         self.wait_for_sweep()
-
-    def configure(self, node, joins=True):
-        config = super().configure(node, joins)
-        config.write_text(f'{config.read_text()}\nhttp = "127.0.0.1:{self.http[node - 1]}"')
-        return config
 
     def wait_for_sweep(self):
         wait_for(
@@ -84,9 +66,8 @@ class Failovers(Operated):
             db.close()
 
     def metric(self, name):
-        texts = [urllib.request.urlopen(f"http://127.0.0.1:{self.http[node - 1]}/metrics") for node in FOUNDERS]
         pattern = rf'verdict_database_{name}\{{resource="bank"\}} (\S+)'
-        return max(float(re.search(pattern, text.read().decode())[1]) for text in texts)
+        return max(float(re.search(pattern, self.nodes.read_metrics(node))[1]) for node in FOUNDERS)
 
     def count_actions(self, text):
         return sum(text in record["action"] for record in self.ask("audit"))

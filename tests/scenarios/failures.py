@@ -10,9 +10,7 @@ import statistics
 import sys
 import traceback
 from collections import defaultdict
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from faults.network import enter_own_network
 from faults.overload import overload
 from faults.rows import ROWS
@@ -67,7 +65,7 @@ def positive(text):
 
 
 def main():
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     parser = argparse.ArgumentParser(prog="failures.py BINARY", description=__doc__)
     parser.add_argument("sdks", nargs="*", metavar="SDK", help=f"default: {' '.join(DRIVERS)}")
     parser.add_argument("--runs", type=positive, default=1, metavar="N", help="of each row with each SDK")

@@ -1,4 +1,4 @@
-"""The processes of the scenarios: databases, clusters and drivers."""
+"""What the scenarios of all SDKs need: their drivers, accounts behind proxies, and two clusters."""
 
 import contextlib
 import json
@@ -10,19 +10,14 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import verdict
-from databases import MariaDb, Postgres
-from proxy import Proxy
-from servers import Nodes, execute, free_ports
+from rig.cluster import Nodes
+from rig.configs import database_settings, stream_settings
+from rig.databases import MariaDb, Postgres
+from rig.processes import start
+from rig.proxy import Proxy
+from rig.queries import sql
+from rig.waits import LIMIT
 from verdict.types import new_xid
-
-# In seconds. Only a failing scenario waits this long.
-LIMIT = 90
-
-
-def start(stack, command, **options):
-    process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, text=True, **options))
-    stack.callback(process.kill)
-    return process
 
 
 class Driver:
@@ -74,9 +69,9 @@ class Book:
         server.sql("DELETE FROM account")
         server.sql("INSERT INTO account VALUES " + ", ".join(f"({number}, 100)" for number in range(accounts)))
 
-    def _rows(self, sql):
+    def _rows(self, statement):
         with self._lock, self._db.cursor() as cursor:
-            cursor.execute(sql)
+            cursor.execute(statement)
             return cursor.fetchall()
 
     def read(self, xid, number, account):
@@ -102,23 +97,19 @@ class Cluster:
     """Three nodes; or one, which is behind a proxy."""
 
     def __init__(self, stack, size, books, streams):
-        stack.callback((nodes := Nodes()).stop)
-        folder, ports = nodes.folder, free_ports(size)
-        self.proxy = Proxy(ports[0]) if size == 1 else None
-        self.nodes = [f"127.0.0.1:{port}" for port in ([self.proxy.port] if self.proxy else ports)]
-        common = ['cluster = "scenarios"']
+        stack.callback((nodes := Nodes(count=size, founders=range(1, size + 1))).stop)
         # The cluster ends what a dead application has left after these times. A live one has to be faster.
-        common += ['timeouts = { max_vote = "10s", grace = "15s", settle_grace = "15s" }']
-        common += [f'nodes.{number} = "{address}"' for number, address in enumerate(self.nodes, 1)]
-        common += [f'resources.{name} = "stream"' for name in streams]
+        nodes.settings = ['timeouts = { max_vote = "10s", grace = "15s", settle_grace = "15s" }']
+        nodes.settings += stream_settings(*streams)
         for name, book in books.items():
-            (folder / name).write_text(book.url)
-            common += [f'resources.{name} = "{urlsplit(book.url).scheme}"']
-            common += [f'databases.{name} = {{ dsn_file = "{name}", connections = 2, settle_after = "15s" }}']
-        for number, port in enumerate(ports, 1):
-            own = [f"node = {number}", f'data = "{number}"', f'listen = "127.0.0.1:{port}"']
-            (config := folder / f"{number}.toml").write_text("\n".join(own + common))
-            nodes.start(number, config)
+            nodes.settings += database_settings(name, book.url, nodes.folder)
+            nodes.settings += [f"databases.{name}.connections = 2", f'databases.{name}.settle_after = "15s"']
+        self.proxy = Proxy(int(nodes.addresses[1].partition(":")[2])) if size == 1 else None
+        if self.proxy:
+            nodes.settings += [f'listen = "{nodes.addresses[1]}"']
+            nodes.addresses[1] = f"127.0.0.1:{self.proxy.port}"
+        nodes.start_founders()
+        self.nodes = list(nodes.addresses.values())
         self.client = stack.enter_context(verdict.Client(self.nodes, deadline=LIMIT))
         self.client.rollback(new_xid(), "the cluster serves")
 
@@ -134,10 +125,8 @@ CONTENDED = (
 class Servers:
     def __init__(self, stack, drivers, accounts):
         self.books = {"bank": Book(stack, Postgres(), accounts), "shop": Book(stack, MariaDb(), accounts)}
-        execute(self.books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
-        for statement in CONTENDED:
-            execute(self.books["bank"].url, statement)
+        sql(self.books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)", *CONTENDED)
         for name in drivers:
-            execute(self.books["bank"].url, f"CREATE DATABASE {name}")
+            sql(self.books["bank"].url, f"CREATE DATABASE {name}")
         streams = [f"{name}-{kind}" for name in drivers for kind in ("json", "bytes")]
         self.cluster, self.single = Cluster(stack, 3, self.books, streams), Cluster(stack, 1, self.books, [])

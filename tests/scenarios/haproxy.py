@@ -8,8 +8,8 @@ import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from fixtures import LIMIT, start
-from servers import wait_for
+from rig.processes import start
+from rig.waits import LIMIT, wait_for
 
 PROGRAM = shutil.which("haproxy", path=f"{os.environ['PATH']}:/usr/sbin") or "haproxy"
 DEFAULTS = ["defaults", "mode tcp", "timeout connect 5s", "timeout client 10m", "timeout server 10m"]

@@ -4,11 +4,8 @@ Usage: python pauses.py PATH_OF_THE_VERDICT_BINARY
 """
 
 import statistics
-import sys
 import unittest
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import points
 
 ROUNDS = 20

@@ -1,6 +1,7 @@
 """What the tests of `verdict point` share: databases of all products, servers for their copies, and a load."""
 
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -11,14 +12,16 @@ import tempfile
 from pathlib import Path
 from urllib.parse import quote
 
-import servers
-from drivers.spread import connect, write
-from fixtures import LIMIT, start
-from operated import Operated
-from servers import BINARY, Server, free_ports
-from testkit import ROOT
+from drivers.spread import write
+from rig import BINARY, ROOT, waits
+from rig.configs import database_settings
+from rig.operated import Operated
+from rig.processes import start
+from rig.queries import connect, prepared, sql, url_of
+from rig.servers import MYSQL_PROGRAMS, Server
+from rig.tiers import IS_FULL
+from rig.waits import LIMIT
 
-IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
 PRODUCTS = {"bank": "postgres", "books": "postgres", "shop": "mariadb", "depot": "mariadb", "stock": "mysql"}
 PASSWORD = 'se cret"#@$'
 TABLES = [
@@ -29,30 +32,9 @@ TABLES = [
     "CREATE TABLE counter (id int PRIMARY KEY, notes int)",
     "INSERT INTO counter VALUES (1, 0)",
 ]
-MYSQL_PROGRAMS = f"{ROOT}/target/servers/mysql/bin"
 # After MariaDB's programs of the same names.
 os.environ["PATH"] += f":{MYSQL_PROGRAMS}"
-
-
-def wait_for(what, condition):
-    return servers.wait_for(what, condition, LIMIT, pause=0.1)
-
-
-def sql(url, *statements):
-    """The rows of the last statement."""
-    with contextlib.closing(connect(url, autocommit=True)) as db:
-        cursor = db.cursor()
-        for statement in statements:
-            cursor.execute(statement)
-        return list(cursor.fetchall()) if cursor.description else []
-
-
-def url_of(server, name):
-    return f"{server.url.rsplit('/', 1)[0]}/{name}"
-
-
-def prepared(url):
-    return sql(url, "SELECT gid FROM pg_prepared_xacts" if url.startswith("postgres") else "XA RECOVER")
+wait_for = functools.partial(waits.wait_for, seconds=waits.LIMIT, pause=0.1)
 
 
 def moved(url):
@@ -84,22 +66,16 @@ class Points(Operated):
 
     def begin(self, *names):
         self.files = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.numbers, self.http = itertools.count(), free_ports(3)
+        self.numbers = itertools.count()
         self.urls = self.create_databases(self.servers, names)
         # Otherwise a busy machine would cause elections.
         lines = ['resources.approval = "signal"', *([] if IS_FULL else ['log.election_max = "2s"'])]
         for name, url in self.urls.items():
             sql(url, *TABLES)
             self.urls[name] = url.replace("root@", f"app:{quote(PASSWORD, safe='')}@")
-            (self.files / name).write_text(self.urls[name])
-            lines += [f'resources.{name} = "{PRODUCTS[name]}"', f'databases.{name}.dsn_file = "{self.files / name}"']
-        self.found(*lines)
+            lines += database_settings(name, self.urls[name], self.files, PRODUCTS[name])
+        self.found(*lines, has_http=True)
         self.write()
-
-    def configure(self, node, joins=True):
-        config = super().configure(node, joins)
-        config.write_text(f'{config.read_text()}\nhttp = "127.0.0.1:{self.http[node - 1]}"')
-        return config
 
     def create_databases(self, servers, names):
         for name in names:
@@ -110,7 +86,8 @@ class Points(Operated):
 
     def write(self, *names):
         with contextlib.ExitStack() as stack:
-            databases = {name: stack.enter_context(connect(self.urls[name])) for name in names or self.urls}
+            urls = {name: self.urls[name] for name in names or self.urls}
+            databases = {name: stack.enter_context(connect(url, autocommit=False)) for name, url in urls.items()}
             return write(self.client, databases)
 
     @contextlib.contextmanager

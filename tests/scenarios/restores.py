@@ -6,18 +6,16 @@ Usage: python restores.py PATH_OF_THE_VERDICT_BINARY
 import json
 import signal
 import subprocess
-import sys
 import threading
 import time
 import unittest
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from databases import Postgres
-from fixtures import start
-from operated import FOUNDERS, Operated
-from servers import BINARY
+from rig import BINARY
+from rig.cluster import FOUNDERS
+from rig.databases import Postgres
+from rig.operated import Operated
+from rig.processes import start
 
 LOAD = ["bench", "--work=votes", "--warm-up=0s"]
 RECORDS = 1_000_000
@@ -64,7 +62,7 @@ class Figures(Operated):
         self.measure_lag("the leader is replaced", self.replace_leader)
         bench.send_signal(signal.SIGINT)
         print(f"{json.loads(bench.communicate()[0])['rate']:.0f} commits a second")
-        self.lose_all()
+        self.nodes.kill_all()
         began = time.monotonic()
         self.restore("kept")
         self.ask("restore", "finish", "--accept-loss", codes=(0, 1))
@@ -83,7 +81,7 @@ class Figures(Operated):
         xid = f"decode('{now:012x}70008000' || lpad(to_hex(n), 12, '0'), 'hex')"
         columns, rows = "xid, number, state, payload, keep_until_ms", f"generate_series(1, {RECORDS}) n"
         postgres.sql(f"INSERT INTO verdict_branch ({columns}) SELECT {xid}, 1, 6, '', {now * 2} FROM {rows}")
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("file")
         began = time.monotonic()
         report = self.ask("restore", "finish", "--accept-loss", codes=(1,))

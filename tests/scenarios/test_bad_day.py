@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import threading
 import time
 import unittest
@@ -16,16 +15,20 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import psycopg
 import pymysql
 import verdict
-from databases import MariaDb
-from fixtures import LIMIT, Driver, start
+from fixtures import Driver
 from haproxy import HaProxy, Outside, listener
-from operated import FOUNDERS, Operated
-from proxy import Proxy
-from servers import Server, execute, free_ports, query, wait_for
+from rig.cluster import FOUNDERS
+from rig.databases import MariaDb
+from rig.operated import Operated
+from rig.ports import free_ports
+from rig.processes import start
+from rig.proxy import Proxy
+from rig.queries import prepared, sql
+from rig.servers import Server
+from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
 LOCK_SECONDS = 60 if os.environ.get("VERDICT_TEST_FULL") else 12
@@ -61,7 +64,7 @@ class BadDay(Operated):
 
     def start_databases(self):
         self.primary = self.enterContext(Server("postgres"))
-        execute(self.primary.url, TABLE)
+        sql(self.primary.url, TABLE)
         self.standby = Server("postgres", f"--standby-of={self.primary.url}")
         self.addCleanup(self.standby.stop)
         hosts = f"127.0.0.1:{self.primary.port},127.0.0.1:{self.standby.port}"
@@ -71,7 +74,7 @@ class BadDay(Operated):
             self.shop.sql(statement)
         # A dump keeps its locks while nobody reads its output.
         self.shop.sql("CREATE TABLE archive AS SELECT REPEAT('x', 1000000) AS text")
-        execute(self.bank, "CREATE TABLE archive AS SELECT repeat('x', 1000000) AS text")
+        sql(self.bank, "CREATE TABLE archive AS SELECT repeat('x', 1000000) AS text")
         (self.shop.folder / "bank").write_text(self.bank)
         self.give_password("first")
 
@@ -184,11 +187,11 @@ class BadDay(Operated):
             self.run_saga()
 
     def switchover(self):
-        folder = Path(query(self.primary.url, "SHOW data_directory")[0])
+        folder = Path(sql(self.primary.url, "SHOW data_directory")[0][0])
         # A fast shutdown sends the standby all of the log.
         os.kill(int((folder / "postmaster.pid").read_text().split()[0]), signal.SIGINT)
         wait_for("the primary has stopped", lambda: not (folder / "postmaster.pid").exists(), LIMIT)
-        execute(self.standby.url, "SELECT pg_promote()")
+        sql(self.standby.url, "SELECT pg_promote()")
         self.primary = self.standby
         self.proceed()
         self.kill_an_application()
@@ -200,12 +203,12 @@ class BadDay(Operated):
         driver.send(do="commit")
         self.assertTrue(reached.acquire(timeout=LIMIT))
         old = "SELECT 1 FROM pg_prepared_xacts WHERE prepared < now() - interval '0.5 s'"
-        wait_for("a branch is prepared", lambda: query(self.bank, old), LIMIT)
+        wait_for("a branch is prepared", lambda: sql(self.bank, old), LIMIT)
         driver.process.kill()
         since = time.monotonic()
         released.set()
         # The grace period is 90 seconds.
-        wait_for("its locks are free", lambda: not query(self.bank, old), 25)
+        wait_for("its locks are free", lambda: not sql(self.bank, old), 25)
         print(f"a dead application's locks were free after {time.monotonic() - since:.1f} s")
 
     def changed_password(self):
@@ -247,10 +250,10 @@ class BadDay(Operated):
             writer.result()
 
         def is_prepared():
-            return self.shop.count_prepared() or query(self.bank, "SELECT 1 FROM pg_prepared_xacts")
+            return self.shop.count_prepared() or prepared(self.bank)
 
         wait_for("no branch is prepared", lambda: not is_prepared(), LIMIT)
-        self.assertCountEqual(query(self.bank, "SELECT array_agg(id) FROM moved")[0], self.committed)
+        self.assertCountEqual(sql(self.bank, "SELECT array_agg(id) FROM moved")[0][0], self.committed)
         self.assertCountEqual([row[0] for row in self.shop.sql("SELECT id FROM moved")], self.committed)
 
 

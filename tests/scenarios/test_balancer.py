@@ -8,18 +8,19 @@ import json
 import re
 import signal
 import subprocess
-import sys
 import unittest
 from collections.abc import Callable
-from pathlib import Path
 from urllib.parse import urlsplit
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-from databases import Postgres
-from fixtures import LIMIT, Driver, start
+from fixtures import Driver
 from haproxy import Outside
-from operated import FOUNDERS, Operated
-from servers import BINARY, execute, wait_for
+from rig import BINARY
+from rig.cluster import FOUNDERS
+from rig.databases import Postgres
+from rig.operated import Operated
+from rig.processes import start
+from rig.queries import sql
+from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
 # These exist only in the namespace.
@@ -48,7 +49,7 @@ class Balanced(Operated):
         self.outside = Outside(self.stack, self.routes, silent, plain=[server])
         drivers = {name: Driver(self.stack, [*self.outside.prefix, *it], [address]) for name, it in DRIVERS.items()}
         for name, driver in drivers.items():
-            execute(postgres.url, f"CREATE DATABASE {name}")
+            sql(postgres.url, f"CREATE DATABASE {name}")
             database = f"{postgres.url.rpartition('/')[0]}/{name}"
             driver.send(do="serve", json=f"{name}-json{suffix}", bytes=f"{name}-bytes{suffix}", database=database)
         return drivers
@@ -117,7 +118,7 @@ class Balanced(Operated):
         self.addCleanup(self.nodes.processes[frozen].send_signal, signal.SIGCONT)
         commit(connected=connected, new=start_drivers("new"))
         for name, driver in start_drivers("participant").items():
-            execute(postgres.url, f"CREATE DATABASE {name}")
+            sql(postgres.url, f"CREATE DATABASE {name}")
             database = f"{postgres.url.rpartition('/')[0]}/{name}"
             driver.send(do="serve", json=f"{name}-json", bytes=f"{name}-bytes", database=database)
         for name in DRIVERS:

@@ -14,51 +14,41 @@ import unittest
 import urllib.error
 import urllib.request
 import uuid
-from pathlib import Path
 from unittest import mock
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
 from faults.network import enter_own_network
-from fixtures import LIMIT
-from servers import BINARY, Nodes, free_ports, wait_for
+from rig.cluster import Nodes
+from rig.processes import fake_clock, remove_clock_files
+from rig.waits import LIMIT, wait_for
 
 MIB = 1 << 20
 
 
 class Capacity(unittest.TestCase):
-    def setUp(self):
-        self.nodes = Nodes()
+    def create(self, size):
+        settings = 'resources.seats = "stream"', 'resources.approval = "signal"'
+        self.nodes = Nodes(*settings, count=size, founders=range(1, size + 1), has_http=True)
         self.addCleanup(self.nodes.stop)
-        self.folder = self.nodes.folder
+        self.folder, self.addresses = self.nodes.folder, self.nodes.addresses
 
-    def start(self, size):
-        self.addresses = {node: f"127.0.0.1:{port}" for node, port in enumerate(free_ports(size), 1)}
-        self.http = dict(enumerate(free_ports(size), 1))
+    def start(self):
         for node in self.addresses:
             (disk := self.folder / str(node)).mkdir()
             subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "disk", disk], check=True)
             self.addCleanup(subprocess.run, ["umount", "--lazy", disk], check=True)
-            lines = ['cluster = "test"', f"node = {node}", f'data = "{node}/data"', 'resources.seats = "stream"']
-            lines += [f'http = "127.0.0.1:{self.http[node]}"', 'resources.approval = "signal"']
-            lines += [f'nodes.{other} = "{address}"' for other, address in self.addresses.items()]
-            (self.folder / f"{node}.toml").write_text("\n".join(lines))
-            self.restart(node)
+            self.nodes.start(node, self.nodes.configure(node, joins=False, data=f"{node}/data"))
         self.client = self.enterContext(verdict.Client(self.addresses.values(), deadline=LIMIT))
 
-    def restart(self, node):
-        self.nodes.start(node, self.folder / f"{node}.toml")
-
     def ask(self, *command):
-        command = [BINARY, *command, "--node", ",".join(self.addresses.values()), "-o", "json"]
-        return json.loads(subprocess.run(command, capture_output=True, timeout=LIMIT).stdout)
+        done = self.nodes.command(*command, "-o", "json", nodes=self.addresses, seconds=None, timeout=LIMIT)
+        return json.loads(done.stdout)
 
     def problems(self):
         return "\n".join(each["problem"] for each in self.ask("doctor"))
 
     def metric(self, node, name):
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.http[node]}/metrics", timeout=LIMIT) as reply:
-            return float(re.search(rf"^verdict_{re.escape(name)} (.*)", reply.read().decode(), re.M)[1])
+        return float(re.search(rf"^verdict_{re.escape(name)} (.*)", self.nodes.read_metrics(node), re.M)[1])
 
     def leave_free(self, node, mib):
         with open(self.folder / f"{node}/other", "ab") as file:
@@ -96,7 +86,8 @@ class Capacity(unittest.TestCase):
             saga.step("seats", "A3")
             saga.start()
 
-        self.start(3)
+        self.create(3)
+        self.start()
         commits, begun = [self.commit()], self.client.begin_once("begun", timeout=600)
         self.leave_free(first := leader() or 1, 45)
         wait_for("doctor sees it", lambda: f"the disk of node {first} is full" in self.problems(), LIMIT)
@@ -107,7 +98,7 @@ class Capacity(unittest.TestCase):
         # The majority now needs the full disk.
         self.nodes.kill(follower := min(self.addresses.keys() - {first, leader()}))
         wait_for("work is refused", lambda: f"full at node {first}:" in self.refusal(), LIMIT)
-        self.restart(follower)
+        self.nodes.start(follower)
         commits.append(self.commit())
 
         self.leave_free(follower, 45)
@@ -122,7 +113,7 @@ class Capacity(unittest.TestCase):
         commits.append(self.commit())
         self.assertEqual([each.poll() for each in self.nodes.processes.values()], [None] * 3)
         for node in self.addresses:
-            self.restart(node)
+            self.nodes.start(node)
         self.assert_kept(commits)
 
     def test_the_history_resumes_after_a_full_disk_and_reports_no_absence_meanwhile(self):
@@ -133,9 +124,7 @@ class Capacity(unittest.TestCase):
 
         def look_up(key):
             try:
-                return urllib.request.urlopen(
-                    f"http://127.0.0.1:{self.http[1]}/v1/sagas?key={key}", timeout=LIMIT
-                ).status
+                return urllib.request.urlopen(f"http://{self.nodes.http[1]}/v1/sagas?key={key}", timeout=LIMIT).status
             except urllib.error.HTTPError as error:
                 return error.code
 
@@ -144,11 +133,12 @@ class Capacity(unittest.TestCase):
             return self.metric(1, "history_stopped")
 
         # Only the history gets this disk, so that the log does not stop the node first.
-        self.start(1)
+        self.create(1)
+        self.start()
         self.nodes.kill(1)
         (history := self.folder / "1/data/history").mkdir(parents=True, exist_ok=True)
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=32m", "disk", history], check=True)
-        self.restart(1)
+        self.nodes.start(1)
         abort_saga("before")
         wait_for("it is in the history", lambda: look_up("before") == 200, LIMIT)
         time.sleep(2)
@@ -170,15 +160,12 @@ class Capacity(unittest.TestCase):
             (self.folder / "next").write_text(f"+{seconds}")
             (self.folder / "next").replace(self.folder / "clock")
 
+        self.create(1)
         set_clock(0)
-        libraries = [
-            each for at in ("lib*/*", "lib*") for each in Path("/usr").glob(f"{at}/faketime/libfaketimeMT.so.1")
-        ]
-        clock = {"LD_PRELOAD": str(libraries[0]), "FAKETIME_TIMESTAMP_FILE": str(self.folder / "clock")}
-        with mock.patch.dict(os.environ, clock, FAKETIME_NO_CACHE="1", FAKETIME_DONT_FAKE_MONOTONIC="1"):
-            self.start(1)
-        for name in ("faketime_shm", "sem.faketime_sem"):
-            self.addCleanup(Path(f"/dev/shm/{name}_{self.nodes.processes[1].pid}").unlink, missing_ok=True)
+        clock = fake_clock(FAKETIME_TIMESTAMP_FILE=str(self.folder / "clock"), FAKETIME_NO_CACHE="1")
+        with mock.patch.dict(os.environ, clock):
+            self.start()
+        self.addCleanup(remove_clock_files, self.nodes.processes[1])
         self.commit()
         self.ask("cluster", "limits", "set", "keys=120")
         self.assertNotIn("present rate", self.problems())

@@ -7,21 +7,17 @@ import contextlib
 import json
 import re
 import signal
-import subprocess
-import sys
 import time
 import unittest
 import uuid
-from pathlib import Path
-
-sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
 
 import psycopg
 import verdict
 from application import SDKS, Application, outcome
-from databases import Postgres
-from fixtures import LIMIT
-from servers import BINARY, Nodes, free_ports, wait_for
+from rig.cluster import Nodes
+from rig.configs import stream_settings
+from rig.databases import Postgres
+from rig.waits import LIMIT, wait_for
 from verdict._rpc import _api
 from verdict._rpc._calls import run
 from verdict.types import new_xid
@@ -38,28 +34,20 @@ def setUpModule():
 class ClusterLife(unittest.TestCase):
     def setUp(self):
         self.stack = self.enterContext(contextlib.ExitStack())
-        self.nodes = Nodes()
+        streams = stream_settings(*(name for names in RESOURCES.values() for name in names))
+        self.nodes = Nodes(*streams, count=4, founders=[1])
         self.stack.callback(self.nodes.stop)
-        self.addresses = {node: f"127.0.0.1:{port}" for node, port in enumerate(free_ports(4), 1)}
+        self.addresses = self.nodes.addresses
         self.folder, self.tables, self.founder = self.nodes.folder, {}, self.addresses[1]
         self.client = self.stack.enter_context(verdict.Client(self.addresses.values(), deadline=LIMIT))
-        self.start_node(1, joins=False)
+        self.nodes.start_founders()
         self.client.rollback(new_xid(), "the cluster serves")
 
-    def configure(self, node, joins=True):
-        lines = ['cluster = "test"', f"node = {node}", f'data = "{node}"', f'nodes.{node} = "{self.addresses[node]}"']
-        lines += [f'join = ["{self.founder}"]'] if joins else []
-        lines += [f'resources.{name} = "stream"' for names in RESOURCES.values() for name in names]
-        (config := self.folder / f"{node}.toml").write_text("\n".join(lines))
-        return config
-
-    def start_node(self, node, joins=True):
-        self.nodes.start(node, self.configure(node, joins))
+    def start_node(self, node):
+        self.nodes.start(node, self.nodes.configure(node))
 
     def command(self, *arguments, check=True):
-        nodes = ",".join(self.addresses[node] for node in self.nodes.processes) or self.founder
-        command = [BINARY, *arguments, "--node", nodes, "--timeout", "30s"]
-        ran = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, env={"USER": "tester"})
+        ran = self.nodes.command(*arguments, seconds=30, timeout=LIMIT, text=True, env={"USER": "tester"})
         self.assertFalse(check and ran.returncode, ran.stdout + ran.stderr)
         return ran.stdout
 
@@ -98,7 +86,7 @@ class ClusterLife(unittest.TestCase):
         self.wait_for_states(dict.fromkeys(SDKS, transaction.xid), [COMMITTED])
 
     def grow(self):
-        self.configure(1)
+        self.nodes.configure(1)
         self.nodes.processes[1].send_signal(signal.SIGHUP)
         for node in (2, 3, 4):
             self.start_node(node)
@@ -147,7 +135,7 @@ class ClusterLife(unittest.TestCase):
 
         self.nodes.kill(1)
         self.addresses[2] = self.founder
-        self.command("restore", backup, "--config", self.configure(2))
+        self.command("restore", backup, "--config", self.nodes.configure(2))
         self.start_node(2)
         self.command("restore", "resume")
         for sdk in SDKS:

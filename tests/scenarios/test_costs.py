@@ -11,11 +11,10 @@ import sys
 import threading
 import time
 import uuid
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from fixtures import Driver, Servers
-from servers import execute, start_pgbouncer
+from rig.queries import sql
+from rig.servers import start_pgbouncer
 from test_scenarios import DRIVERS
 
 FIGURES = (
@@ -119,10 +118,10 @@ def check_order_of_triggers(books, driver, name):
         return True
 
     books["bank"].proxy.inspect = delay_first
-    execute(books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+    sql(books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     begin_transfer(books, driver, second="bank")
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
-    execute(books["bank"].url, "DROP TABLE receipt")
+    sql(books["bank"].url, "DROP TABLE receipt")
     assert order == [0, 1], (name, order)
 
 
@@ -147,7 +146,7 @@ def main(names):
     with contextlib.ExitStack() as stack:
         servers = Servers(stack, names, accounts=2)
         # Branches in PostgreSQL take turns only if their database has deferred triggers.
-        execute(servers.books["bank"].url, "DROP TABLE receipt, contended")
+        sql(servers.books["bank"].url, "DROP TABLE receipt, contended")
         pooled = start_pgbouncer(stack, servers.books["bank"].proxied_url)
         for name in names:
             with contextlib.ExitStack() as own:
@@ -171,5 +170,5 @@ def main(names):
 
 
 if __name__ == "__main__":
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     sys.exit(main(sys.argv[1:] or list(DRIVERS)))

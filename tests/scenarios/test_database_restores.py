@@ -4,17 +4,15 @@ Usage: python test_database_restores.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
 import subprocess
-import sys
 import unittest
 import urllib.request
 import uuid
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-import replicated
-from failovers import Failovers, only_in_full, wait_for
-from fixtures import start
-from servers import BINARY, free_ports
+from failovers import Failovers, wait_for
+from rig import BINARY, replicated
+from rig.ports import free_ports
+from rig.processes import start
+from rig.tiers import only_in_full
 
 
 class Restores(Failovers):
@@ -42,7 +40,7 @@ class Restores(Failovers):
         keys = [self.transfer() for _ in range(3)]
         self.wait_for_sweep()
         self.bank.primary.stop()
-        (self.bank.folder_of(snapshot) / "standby.signal").unlink()
+        (snapshot.data / "standby.signal").unlink()
         snapshot.crash()
         self.bank.lead_to(snapshot)
         self.wait_for_list(keys)

@@ -19,10 +19,9 @@ from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from differential import compare, programs
 from differential.lanes import BUGS, DRIVERS, Lane, Servers
-from servers import ROOT
+from rig import ROOT
 
 IS_FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
 FULL_COUNT = 2000

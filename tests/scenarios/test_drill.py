@@ -8,15 +8,15 @@ import sys
 import time
 import unittest
 import uuid
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from databases import MariaDb, Postgres, Sqlite
 from drivers import orders
-from fixtures import LIMIT, start
-from operated import FOUNDERS, Operated
-from servers import wait_for
+from rig.cluster import FOUNDERS
+from rig.configs import database_settings, stream_settings
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.operated import Operated
+from rig.processes import start
+from rig.waits import LIMIT, wait_for
 
 COMPLETE = "1=debit:done,2=credit:done,3=mail:committed"
 
@@ -25,14 +25,13 @@ class Drill(Operated):
     def setUp(self):
         self.books, self.stuck = {"debit": Postgres(), "credit": MariaDb(), "mail": Sqlite()}, set()
         self.bank, self.shop, _ = self.books.values()
-        lines = ['resources.approval = "signal"', *(f'resources.{name} = "stream"' for name in self.books)]
+        lines = ['resources.approval = "signal"', *stream_settings(*self.books)]
         for book in self.books.values():
             self.addCleanup(book.stop)
             book.sql("CREATE TABLE moves (name varchar(40))")
             book.sql("CREATE INDEX by_name ON moves (name)")
         for book in (self.bank, self.shop):
-            (file := book.folder / "dsn").write_text(book.url)
-            lines += [f'resources.{book.resource} = "{book.kind}"', f'databases.{book.resource}.dsn_file = "{file}"']
+            lines += database_settings(book.resource, book.url, book.folder, book.kind)
         self.found(*lines)
         tables = {name: self.table(name) for name in self.books}
         self.stack.enter_context(verdict.Participants(self.connect(), tables)).attach()
@@ -84,7 +83,7 @@ class Drill(Operated):
 
     def lose_and_restore(self, backup, **options):
         """Returns the first report, and the transactions in it that may be unfinished."""
-        self.lose_all()
+        self.nodes.kill_all()
         self.application.kill()
         began = time.monotonic()
         self.restore(backup, **options)
@@ -153,7 +152,7 @@ class Drill(Operated):
         self.assert_refused("from before a restore", "backup", "--follow", "kept")
 
         for node in FOUNDERS:
-            self.nodes.start(node, self.folder / f"{node}.toml")
+            self.nodes.start(node)
         for node in FOUNDERS:
             self.assertEqual(self.nodes.processes[node].wait(LIMIT), 1)
             self.assertIn("this node is from before a restore", self.nodes.log(node))

@@ -13,15 +13,18 @@ import sys
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import psycopg
-from databases import MariaDb
 from fixtures import Driver
-from proxy import Proxy
-from servers import BINARY, ROOT, Cluster, Server, execute, query, wait_for
+from rig import BINARY, ROOT
+from rig.cluster import Cluster
+from rig.configs import database_settings, write_config
+from rig.databases import MariaDb
+from rig.proxy import Proxy
+from rig.queries import sql
+from rig.servers import Server
+from rig.waits import wait_for
 from test_scenarios import DRIVERS
 
 VECTORS = json.loads((ROOT / "sdk/vectors.json").read_text(encoding="utf-8"))
@@ -86,7 +89,7 @@ class Check:
         return (driver or self.driver).ask(do="retry", work=each, throws=throws, **limits)
 
     def notes(self, resource: str, run: int) -> list[str]:
-        return query(self.urls[resource], f"SELECT ARRAY(SELECT value FROM note WHERE run = {run} ORDER BY 1)")[0]
+        return sql(self.urls[resource], f"SELECT ARRAY(SELECT value FROM note WHERE run = {run} ORDER BY 1)")[0][0]
 
     def compare(self, resource: str, sql: str, *, is_refused: bool = False, is_last: bool = True) -> None:
         native, run, code = next(runs), next(runs), ""
@@ -108,21 +111,21 @@ class Check:
 
     def check_deferred_triggers(self) -> None:
         for resource, role in itertools.product(("older", "newest"), ("", "ROLE", "SESSION AUTHORIZATION")):
-            version = int(query(self.urls[resource], "SHOW server_version_num")[0])
+            version = int(sql(self.urls[resource], "SHOW server_version_num")[0][0])
             for number, program in enumerate(PROGRAMS):
-                sql = (role and f"SET LOCAL {role} clerk; ") + program.sql
+                statement = (role and f"SET LOCAL {role} clerk; ") + program.sql
                 is_refused = program.is_nested and bool(role) and version < 180000
                 # Only the last branch can take one message.
                 for is_last in (True, False) if number < len(PROGRAMS) - 1 else (True,):
-                    self.compare(resource, sql, is_refused=is_refused, is_last=is_last)
+                    self.compare(resource, statement, is_refused=is_refused, is_last=is_last)
 
     def check_a_trigger_that_reads_the_role(self) -> None:
         """PostgreSQL 18 keeps only `current_user` for a trigger."""
-        execute(self.urls["newest"], "CREATE FUNCTION who() RETURNS text LANGUAGE sql AS 'SELECT session_user'")
+        sql(self.urls["newest"], "CREATE FUNCTION who() RETURNS text LANGUAGE sql AS 'SELECT session_user'")
         try:
             self.compare("newest", "SET LOCAL SESSION AUTHORIZATION clerk; " + late(note("who()")))
         finally:
-            execute(self.urls["newest"], "DROP FUNCTION who")
+            sql(self.urls["newest"], "DROP FUNCTION who")
 
     def check_commit_statements(self) -> None:
         for text in ("COMMIT", "/* ; */ end", "COMMIT AND CHAIN"):
@@ -191,11 +194,11 @@ class Check:
             trigger = late(f"SELECT pg_advisory_xact_lock(1); {update}")
             with ThreadPoolExecutor() as threads:
                 first = threads.submit(self.retry, self.work("second", update), self.work("older", trigger))
-                wait_for("PREPARE waits", lambda: query(self.urls["older"], waits)[0])
+                wait_for("PREPARE waits", lambda: sql(self.urls["older"], waits)[0][0])
                 other = threads.submit(
                     self.retry, self.work("older", update), self.work("second", update), driver=rival
                 )
-                wait_for("the rival waits", lambda: query(self.urls["second"], waits)[0])
+                wait_for("the rival waits", lambda: sql(self.urls["second"], waits)[0][0])
                 gate.rollback()
         replies = [first.result(), other.result()]
         assert [each["end"] for each in replies] == ["committed"] * 2, replies
@@ -204,7 +207,7 @@ class Check:
 
 def start_postgres(stack: contextlib.ExitStack, kind: str) -> Server:
     stack.callback((server := Server(kind, "lock_timeout=0", "--database=bank")).stop)
-    execute(server.url, "CREATE ROLE clerk;" + SCHEMA)
+    sql(server.url, "CREATE ROLE clerk;" + SCHEMA)
     return server
 
 
@@ -219,11 +222,9 @@ def start_mysql(stack: contextlib.ExitStack, product: str) -> MariaDb:
 
 
 def check_that_tables_are_listed(shop: MariaDb) -> None:
-    (shop.folder / "shop.dsn").write_text(shop.url)
-    lines = ['cluster = "c"', "node = 1", 'data = "data"', 'listen = "127.0.0.1:1"', 'nodes.1 = "127.0.0.1:1"']
-    lines += ['resources.shop = "mysql"', 'databases.shop.dsn_file = "shop.dsn"']
-    (shop.folder / "node.toml").write_text("\n".join(lines))
-    command = [BINARY, "resource", "check", "--all", "--config", shop.folder / "node.toml"]
+    settings = ['listen = "127.0.0.1:1"', *database_settings("shop", shop.url, shop.folder)]
+    config = write_config(shop.folder / "node.toml", 1, {1: "127.0.0.1:1"}, *settings)
+    command = [BINARY, "resource", "check", "--all", "--config", config]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert "plain (" in result.stdout and "account" not in result.stdout, result
 
@@ -266,5 +267,5 @@ def main(names: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     sys.exit(main(sys.argv[1:] or list(DRIVERS)))

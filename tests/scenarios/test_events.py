@@ -6,16 +6,16 @@ Usage: python test_events.py PATH_OF_THE_VERDICT_BINARY
 import contextlib
 import json
 import subprocess
-import sys
 import uuid
 import zlib
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from databases import MariaDb, Postgres
-from fixtures import Driver, start
-from servers import BINARY, Server, free_ports
+from fixtures import Driver
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
+from rig.ports import free_ports
+from rig.processes import start
+from rig.servers import Server
 from test_scenarios import DRIVERS, expect, wait_until
 from verdict.types import new_xid
 

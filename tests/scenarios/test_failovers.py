@@ -4,19 +4,17 @@ Usage: python test_failovers.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
 import contextlib
-import sys
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import psycopg
 import pymysql
-import replicated
 import verdict
-from failovers import IS_FULL, Failovers, only_in_full, wait_for
-from fixtures import LIMIT
+from failovers import Failovers, wait_for
+from rig import replicated
+from rig.tiers import IS_FULL, only_in_full
+from rig.waits import LIMIT
 
 WRITERS = 4
 

@@ -7,9 +7,7 @@ import contextlib
 import os
 import sys
 import unittest
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from faults.network import enter_own_network
 from faults.rows import FULL_RATE, ROWS
 from faults.site import Site

@@ -5,17 +5,15 @@ Usage: python test_former_servers.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 
 import contextlib
 import re
-import sys
 import unittest
 import uuid
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-import replicated
 import verdict
-from failovers import Failovers, only_in_full, wait_for
+from failovers import Failovers, wait_for
 from fixtures import Driver
-from operated import FOUNDERS
+from rig import replicated
+from rig.cluster import FOUNDERS
+from rig.tiers import only_in_full
 from test_scenarios import DRIVERS, expect
 
 

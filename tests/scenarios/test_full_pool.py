@@ -10,15 +10,17 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from urllib.parse import urlsplit
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import psycopg
 import verdict
-from fixtures import LIMIT, Driver
-from proxy import Proxy
-from servers import Bank, Cluster, execute, start_pgbouncer, wait_for
+from fixtures import Driver
+from rig.cluster import Cluster
+from rig.databases import Postgres
+from rig.proxy import Proxy
+from rig.queries import sql
+from rig.servers import start_pgbouncer
+from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
 CLIENTS, TRANSFERS = 8, 300
@@ -119,9 +121,9 @@ class DriverCheck:
 
 def main(names):
     with contextlib.ExitStack() as stack:
-        stack.callback((bank := Bank()).stop)
+        stack.callback((bank := Postgres()).stop)
         for name in ("bank", "shop"):
-            execute(bank.server, f"ALTER DATABASE {name} SET lock_timeout = 0")
+            sql(bank.server, f"ALTER DATABASE {name} SET lock_timeout = 0")
         cluster = stack.enter_context(Cluster({"bank": bank.bank, "shop": bank.shop}))
         committed, rates = 0, {}
         for pool_size in (CLIENTS + 2, CLIENTS // 2):
@@ -140,5 +142,5 @@ def main(names):
 
 
 if __name__ == "__main__":
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     main(sys.argv[1:] or list(DRIVERS))

@@ -7,12 +7,12 @@ import contextlib
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from fixtures import LIMIT, Driver
-from servers import Bank, Cluster
+from fixtures import Driver
+from rig.cluster import Cluster
+from rig.databases import Postgres
+from rig.waits import LIMIT
 from test_scenarios import DRIVERS
 
 NAMES = ["python", "asyncio", "typescript", "go"]
@@ -29,7 +29,7 @@ def is_taken(client: verdict.Client, key: str) -> bool:
     return False
 
 
-def check(name: str, account: int, bank: Bank, cluster: Cluster) -> None:
+def check(name: str, account: int, bank: Postgres, cluster: Cluster) -> None:
     sql = f"UPDATE account SET balance = balance - 1 WHERE id = {account}"
     work = [{"resource": "bank", "url": bank.bank, "sql": sql}]
     with contextlib.ExitStack() as stack:
@@ -65,7 +65,7 @@ def check(name: str, account: int, bank: Bank, cluster: Cluster) -> None:
 
 def main(names: list[str]) -> None:
     with contextlib.ExitStack() as stack:
-        stack.callback((bank := Bank()).stop)
+        stack.callback((bank := Postgres()).stop)
         cluster = stack.enter_context(Cluster({"bank": bank.bank}))
         threads = stack.enter_context(ThreadPoolExecutor(2))
         checks = [threads.submit(check, name, account, bank, cluster) for account, name in enumerate(names, 1)]
@@ -74,5 +74,5 @@ def main(names: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     main(sys.argv[1:] or NAMES)

@@ -7,16 +7,12 @@ import contextlib
 import json
 import re
 import subprocess
-import sys
 import time
 import unittest
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-import replicated
 from failovers import Failovers, wait_for
-from proxy import Proxy
-from servers import BINARY
+from rig import BINARY, replicated
+from rig.proxy import Proxy
 
 MARKER = "SELECT at_ms FROM verdict_cluster.marker"
 
@@ -57,7 +53,7 @@ class Marked(Failovers):
     def go_back_to_a_copy_that_has_worked_elsewhere(self, copy):
         """It writes more log and uses more numbers than it has lost, and starts once more on the same timeline."""
         self.bank.primary.stop()
-        (self.bank.folder_of(copy) / "standby.signal").unlink()
+        (copy.data / "standby.signal").unlink()
         copy.crash()
         self.bank.sql(copy, *["INSERT INTO other SELECT generate_series(1, 1000)"] * 100)
         copy.crash()

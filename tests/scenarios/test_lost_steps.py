@@ -6,19 +6,18 @@ Usage: python test_lost_steps.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 import contextlib
 import json
 import subprocess
-import sys
 import time
 import unittest
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from failovers import only_in_full, wait_for
-from operated import Operated
-from points import sql, url_of
-from servers import BINARY, Server, free_ports
+from failovers import wait_for
+from rig import BINARY
+from rig.configs import stream_settings
+from rig.operated import Operated
+from rig.queries import sql, url_of
+from rig.servers import Server
+from rig.tiers import only_in_full
 
 SERVICES = ("debit", "credit")
 # In seconds. The leader looks at each service once within this time.
@@ -49,18 +48,12 @@ class LostSteps(Operated):
 
     def begin(self, *settings, work=book):
         self.urls, self.work, self.running = {name: url_of(self.server, name) for name in SERVICES}, work, {}
-        self.http = free_ports(3)
-        streams = [f'resources.{name} = "stream"' for name in SERVICES]
-        self.found('log.election_max = "2s"', 'resources.approval = "signal"', *streams, *settings)
+        common = ['log.election_max = "2s"', 'resources.approval = "signal"', *stream_settings(*SERVICES)]
+        self.found(*common, *settings, has_http=True)
         for name, url in self.urls.items():
             sql(self.server.url, f"DROP DATABASE IF EXISTS {name} (FORCE)", f"CREATE DATABASE {name}")
             sql(url, "CREATE TABLE booked (id text PRIMARY KEY)")
             self.start(name)
-
-    def configure(self, node, joins=True):
-        config = super().configure(node, joins)
-        config.write_text(f'{config.read_text()}\nhttp = "127.0.0.1:{self.http[node - 1]}"')
-        return config
 
     def start(self, name):
         self.running[name] = stack = self.enterContext(contextlib.ExitStack())
@@ -169,7 +162,7 @@ class LostSteps(Operated):
         self.assertEqual([it.status().decision for it in (with_step, signal_last)], [None, None])
         self.assertIn(b"debit has lost 3 commits", self.command("doctor").stdout)
         self.assertIn(b"its step in debit is lost", self.command("tx", "show", "with a step").stderr)
-        metrics = urllib.request.urlopen(f"http://127.0.0.1:{self.http[0]}/metrics").read().decode()
+        metrics = self.nodes.read_metrics(1)
         self.assertIn('verdict_database_lost_commits{resource="debit"} 3', metrics)
 
         insert = "INSERT INTO booked VALUES (:'key')"
@@ -207,11 +200,11 @@ class LostSteps(Operated):
         self.assertEqual([bool(committed.wait()), bool(aborted.wait())], [True, False])
         self.assertTrue(self.saga("later").run())
         time.sleep(ROUND)
-        self.lose_all()
+        self.nodes.kill_all()
         for name, dump in dumps.items():
             self.restore(name, dump)
         for node in (1, 2, 3):
-            self.nodes.start(node, self.folder / f"{node}.toml")
+            self.nodes.start(node)
         self.assertEqual(self.books(), [{"committed", "aborted"}, set()])
         self.wait_for_list(
             {

@@ -7,17 +7,15 @@ import contextlib
 import itertools
 import re
 import sys
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import psycopg
-from databases import MariaDb, Postgres
-from fixtures import LIMIT, Book, Cluster, Driver
-from proxy import Proxy
-from servers import execute
+from fixtures import Book, Cluster, Driver
+from rig.databases import MariaDb, Postgres
+from rig.proxy import Proxy
+from rig.queries import sql
+from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
 # asyncpg returns no rows from a message with several statements.
@@ -33,13 +31,6 @@ SCHEMA = """
     CREATE FUNCTION fail(state text) RETURNS void LANGUAGE plpgsql AS 'BEGIN RAISE USING errcode = state; END'"""
 ONE_MESSAGE = rb"SAVEPOINT verdict_checks.*PREPARE TRANSACTION"
 EVIDENCE = re.compile(rb"(\d+)@(\d+)/(\d+)\+(\d+)-(\d+)")
-
-
-def wait_until(what, condition):
-    deadline = time.monotonic() + LIMIT
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
 
 
 class Check:
@@ -95,8 +86,8 @@ class Check:
         assert started == self.value("SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8")
 
     def check_readers(self):
-        for sql in ("SELECT balance FROM account", "UPDATE account SET balance = 0 WHERE false"):
-            self.begin(sql)
+        for statement in ("SELECT balance FROM account", "UPDATE account SET balance = 0 WHERE false"):
+            self.begin(statement)
             self.commit("COMMITTED", in_one_message=False)
             assert b"PREPARE TRANSACTION" not in b"".join(self.requests)
 
@@ -126,9 +117,10 @@ class Check:
             with ThreadPoolExecutor() as threads:
                 with self.proxy.losing(ONE_MESSAGE, lost) as fault:
                     committing = threads.submit(self.commit, "ABORTED", in_one_message=None)
-                    wait_until("it is sent", self.is_prepared if lost == "reply" else lambda it=fault: it.connections)
+                    is_sent = self.is_prepared if lost == "reply" else lambda it=fault: it.connections
+                    wait_for("it is sent", is_sent, LIMIT)
                 committing.result()
-            wait_until("the row is free", lambda: self.books["bank"].is_unlocked(self.account))
+            wait_for("the row is free", lambda: self.books["bank"].is_unlocked(self.account), LIMIT)
             assert self.value(f"SELECT balance FROM account WHERE id = {self.account}") == 100
 
     def check_a_prepare_after_the_abort(self):
@@ -140,16 +132,16 @@ class Check:
         with ThreadPoolExecutor() as threads:
             with self.proxy.losing(ONE_MESSAGE, "reply"):
                 committing = threads.submit(self.commit, "ABORTED")
-                wait_until("the trigger waits", lambda: self.value(waits))
+                wait_for("the trigger waits", lambda: self.value(waits), LIMIT)
             committing.result()
         self.bank.execute(f"SELECT pg_advisory_unlock({lock})")
-        wait_until("the branch has ended", lambda: self.value(f"SELECT pg_try_advisory_lock({lock})"))
+        wait_for("the branch has ended", lambda: self.value(f"SELECT pg_try_advisory_lock({lock})"), LIMIT)
         assert not self.value(f"SELECT count(*) FROM late WHERE statement LIKE '%({lock})'")
 
     def check_another_database(self):
         """The other SDKs know the database of a connection before its branch begins, or have a pool for each."""
         if self.name == "python":
-            execute(url := self.url.removesuffix("bank") + "postgres", "CREATE TABLE stray (id int)")
+            sql(url := self.url.removesuffix("bank") + "postgres", "CREATE TABLE stray (id int)")
             self.begin("INSERT INTO stray VALUES (1)", url)
             assert "postgres" in self.commit("ABORTED")["reason"]
             assert b"PREPARE TRANSACTION\0" not in b"".join(self.replies)
@@ -170,13 +162,13 @@ def run(name, *arguments):
 def main(names):
     with contextlib.ExitStack() as stack:
         books = {"bank": Book(stack, Postgres(), 200), "shop": Book(stack, MariaDb(), 200)}
-        execute(books["bank"].url, SCHEMA)
-        execute(books["bank"].url, "ALTER DATABASE bank SET lock_timeout = 0")
+        sql(books["bank"].url, SCHEMA)
+        sql(books["bank"].url, "ALTER DATABASE bank SET lock_timeout = 0")
         cluster, accounts = Cluster(stack, 3, books, []), itertools.count()
         for name in names:
             run(name, books, cluster.nodes, accounts)
 
 
 if __name__ == "__main__":
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     main(sys.argv[1:] or NAMES)

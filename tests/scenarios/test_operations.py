@@ -5,16 +5,15 @@ Usage: python test_operations.py PATH_OF_THE_VERDICT_BINARY
 
 import random
 import signal
-import sys
 import time
 import unittest
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from fixtures import LIMIT, start
-from operated import FOUNDERS, Operated
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.cluster import FOUNDERS
+from rig.operated import Operated
+from rig.processes import start
+from rig.waits import LIMIT, wait_for
 
 
 class Operations(Operated):
@@ -63,7 +62,7 @@ class Operations(Operated):
         follower.wait()
         self.assertLess(sum(path.stat().st_size for path in kept.iterdir()), 12 << 20)
         self.assertFalse(any(path.stat().st_mode & 0o077 for path in kept.iterdir()))
-        self.lose_all()
+        self.nodes.kill_all()
         self.assert_refused("retired", "restore", "kept", "--config", self.reuse_number(4))
         self.assert_refused("node's number", "backup", "file", "--data=2", "--number=3")
         self.restore("kept")
@@ -74,7 +73,7 @@ class Operations(Operated):
         return self.configure(node)
 
     def test_a_backup_that_has_missed_entries_or_lost_files_catches_up(self):
-        self.resources = ["log = { snapshot_every = 10, keep_entries = 5 }"]
+        self.nodes.settings = ["log = { snapshot_every = 10, keep_entries = 5 }"]
         for node in FOUNDERS:
             self.nodes.start(node, self.configure(node))
         follower = self.follow()
@@ -93,7 +92,7 @@ class Operations(Operated):
         (self.folder / "kept").rename(self.folder / "moved")
         self.assertEqual(follower.wait(LIMIT), 1)
         (self.folder / "moved").rename(self.folder / "kept")
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("kept")
         self.assertEqual({self.client.get(xid).decision.outcome for xid in self.commits}, {"COMMITTED"})
 

@@ -7,11 +7,8 @@ import os
 import subprocess
 import sys
 import unittest
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
-
-from servers import BINARY, ROOT
+from rig import BINARY, ROOT
 
 MYSQL = {"VERDICT_TEST_NEWEST_SERVERS": "1"}
 

@@ -4,21 +4,16 @@ Usage: python test_overload.py PATH_OF_THE_VERDICT_BINARY
 """
 
 import contextlib
-import sys
 import time
 import unittest
 import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-
-sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
 
 import grpc
 from application import Application, outcome
 from error_details import trailers
-from fixtures import LIMIT
-from servers import wait_for
+from rig.waits import LIMIT, wait_for
 from verdict._rpc import _api
 
 # A call waits for its turn for a quarter of this, in seconds.

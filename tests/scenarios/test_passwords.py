@@ -19,8 +19,11 @@ import unittest
 from collections.abc import Callable
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
-from testkit import BINARY, Server, free_ports, is_listening, wait_for
+from rig import BINARY
+from rig.configs import write_config
+from rig.ports import free_ports, is_listening
+from rig.servers import Server
+from rig.waits import wait_for
 
 REMOTE = "192.0.2.1"
 PASSWORD = "quince"
@@ -35,13 +38,6 @@ kind = "{kind}"
 kind = "{broker}"
 url_file = "broker.url"
 name = "shop"
-"""
-NODE = """cluster = "test"
-node = 1
-data = "data"
-nodes.1 = "127.0.0.1:{port}"
-resources.bank = "{kind}"
-databases.bank.dsn_file = "bank.dsn"
 """
 COMMANDS = (
     "outbox status --config relay.toml",
@@ -162,7 +158,8 @@ class Passwords(unittest.TestCase):
         (self.folder / "bank.dsn").write_text(dsn.format(listener.address))
         (self.folder / "broker.url").write_text("nats://127.0.0.1:1")
         (self.folder / "relay.toml").write_text(RELAY.format(kind=kind, source='dsn_file = "bank.dsn"', broker="nats"))
-        (self.folder / "node.toml").write_text(NODE.format(kind=kind, port=self.node_port))
+        settings = f'resources.bank = "{kind}"', 'databases.bank.dsn_file = "bank.dsn"'
+        write_config(self.folder / "node.toml", 1, {1: f"127.0.0.1:{self.node_port}"}, *settings)
         with contextlib.ExitStack() as stack:
             process = self.start(stack, command)
             # A node goes on. Its second connection would be a fallback to plain text.

@@ -10,29 +10,29 @@ import shutil
 import signal
 import statistics
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 import unittest
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import points
-from fixtures import LIMIT, start
-from points import IS_FULL, PASSWORD, PRODUCTS, contents, moved, prepared, sql, url_of, wait_for
-from servers import BINARY, Server, start_pgbouncer
+from points import PASSWORD, PRODUCTS, contents, moved, wait_for
+from rig import BINARY
+from rig.processes import start
+from rig.queries import prepared, sql, url_of
+from rig.servers import Server, start_pgbouncer
+from rig.tiers import IS_FULL, only_in_full
+from rig.waits import LIMIT
 
-only_in_full = unittest.skipUnless(IS_FULL, "only a full run has it")
 WITH_BINARY_LOGS = ("shop", "depot", "stock")
 
 
 class Points(points.Points):
     def restart_leader(self):
         self.nodes.kill(leader := self.ask("cluster", "status", codes=(0, 1))["leader"] or 1)
-        self.nodes.start(leader, self.folder / f"{leader}.toml")
+        self.nodes.start(leader)
 
     def start_base_backup(self):
         """A server that receives the log, and does not replay it yet."""
@@ -114,7 +114,7 @@ class Points(points.Points):
                 self.nodes.kill(leader)
                 self.proceed()
                 killed.touch()
-            self.nodes.start(leader, self.folder / f"{leader}.toml")
+            self.nodes.start(leader)
         folder, manifest = taken.result()
         self.assertGreater(manifest["attempts"], 1)
         self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
@@ -296,7 +296,7 @@ class Points(points.Points):
         self.assertNotIn(("note",), sql(copies["shop"], "SHOW TABLES"))
 
         def age(kind):
-            text = urllib.request.urlopen(f"http://127.0.0.1:{self.http[0]}/metrics").read().decode()
+            text = self.nodes.read_metrics(1)
             return time.time() - float(re.search(rf'last_{kind}_timestamp_seconds{{resource="shop"}} (\S+)', text)[1])
 
         wait_for("the metric has the dump", lambda: age("dump") < 600 < age("point"))

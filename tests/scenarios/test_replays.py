@@ -8,16 +8,15 @@ import itertools
 import json
 import random
 import re
-import sys
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import points
-from drivers.spread import connect
-from points import IS_FULL, MYSQL_PROGRAMS, PRODUCTS, contents, prepared, sql, wait_for
+from points import PRODUCTS, contents, wait_for
+from rig.queries import connect, prepared, sql
+from rig.servers import MYSQL_PROGRAMS
+from rig.tiers import IS_FULL
 
 # With it, the command finds no mark in the dump, and knows only that the snapshot followed the program's start.
 WIDE_OVERLAP = "--option=stock=--hex-blob"
@@ -43,7 +42,7 @@ def move_items(url, writer, stopped):
     """Local transactions give items to new orders and to the place that another one has left."""
     items, free, choose = range(writer, ITEMS, WRITERS), ITEMS + writer, random.Random(writer).choice
     places = {item: item for item in items}
-    with contextlib.closing(connect(url)) as db:
+    with contextlib.closing(connect(url, autocommit=False)) as db:
         cursor = db.cursor()
         cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         for order in itertools.takewhile(lambda _: not stopped.wait(0.001), itertools.count(writer, WRITERS)):
@@ -99,7 +98,7 @@ class Replays(points.Points):
         # A repeat of this insert meets the place in another row, and must not replace that row.
         earlier += f"; INSERT INTO item VALUES (100, NULL, 100, 0); {swap.format(100, 9, 101)}"
         folder, manifest = self.take("dump", WIDE_OVERLAP, self.before_the_snapshot(earlier))
-        with connect(url) as db:
+        with connect(url, autocommit=False) as db:
             prepare(db, "within", "UPDATE item SET moves = moves + 1 WHERE id = 6")
             db.cursor().execute("XA COMMIT 'within'")
             sql(url, "UPDATE item SET place = 7 WHERE id = 6", "UPDATE item SET place = 99 WHERE id = 8")
@@ -147,7 +146,7 @@ class Replays(points.Points):
         folder, _ = self.take("dump")
         for name, url in self.urls.items():
             with self.subTest(name), contextlib.ExitStack() as stack:
-                sessions = [stack.enter_context(connect(url)) for _ in range(5)]
+                sessions = [stack.enter_context(connect(url, autocommit=False)) for _ in range(5)]
                 # The event of each has to pass the rows that the ones before have locked.
                 for row, db in enumerate(sessions):
                     db.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
@@ -167,7 +166,7 @@ class Replays(points.Points):
     def test_a_replay_finds_an_old_branch_and_names_what_it_lacks(self):
         self.begin("shop")
         admin = self.servers[PRODUCTS["shop"]].url
-        with connect(self.urls["shop"]) as db, connect(self.urls["shop"]) as other:
+        with connect(self.urls["shop"], autocommit=False) as db, connect(self.urls["shop"], autocommit=False) as other:
             for statement in ("XA START %s", "INSERT INTO note VALUES (%s)", "XA END %s", "XA PREPARE %s"):
                 other.cursor().execute(statement, ["aborted"])
                 sql(admin, "FLUSH BINARY LOGS")

@@ -5,20 +5,17 @@ Usage: python test_restore_groups.py PATH_OF_THE_VERDICT_BINARY
 
 import http.server
 import math
-import sys
 import threading
 import time
 import unittest
 from datetime import datetime
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import psycopg
 import verdict
-from databases import Postgres
-from fixtures import LIMIT
-from operated import Operated
-from servers import wait_for
+from rig.configs import database_settings
+from rig.databases import Postgres
+from rig.operated import Operated
+from rig.waits import LIMIT, wait_for
 from test_restored import Payments
 
 FINISH = ("restore", "finish", "--accept-loss")
@@ -66,7 +63,7 @@ class Groups(Operated):
         backup.kill()
         (handle := self.client.find_saga("ran")).approve(b"")
         self.assertTrue(handle.wait())
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("kept")
 
         wait_for("it is read", lambda: "wallet" not in self.ask("restore", "finish", codes=(1,))["unread"], LIMIT)
@@ -91,14 +88,13 @@ class Groups(Operated):
 
     def test_one_decision_rolls_back_what_began_during_the_outage(self):
         self.addCleanup((bank := Postgres()).stop)
-        (file := bank.folder / "dsn").write_text(bank.url)
-        self.found(f'resources.bank = "{bank.kind}"', f'databases.bank.dsn_file = "{file}"')
+        self.found(*database_settings("bank", bank.url, bank.folder))
         database = self.enterContext(psycopg.connect(bank.url, autocommit=True))
         cluster = self.ask("backup", "file")["cluster"]
         early = [str(self.client.transaction().xid) for _ in range(2)]
         self.follow()
         self.catch_up()
-        self.lose_all()
+        self.nodes.kill_all()
         lost_at = time.time()
         time.sleep(0.01)
         late = [str(self.client.transaction().xid) for _ in range(3)]

@@ -7,19 +7,19 @@ import http.server
 import json
 import os
 import signal
-import sys
 import threading
 import time
 import unittest
 import urllib.request
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from databases import Postgres
-from fixtures import LIMIT, Driver
-from operated import FOUNDERS, Operated
-from servers import execute, free_ports, wait_for
+from fixtures import Driver
+from rig.cluster import FOUNDERS
+from rig.databases import Postgres
+from rig.operated import Operated
+from rig.ports import free_ports
+from rig.queries import sql
+from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
 
@@ -47,11 +47,11 @@ class Restored(Operated):
             self.assertEqual(reply.get("outcome"), "COMMITTED", (name, reply))
 
         for name, driver in drivers.items():
-            execute(postgres.url, f"CREATE DATABASE {name}")
+            sql(postgres.url, f"CREATE DATABASE {name}")
             database = f"{postgres.url.rpartition('/')[0]}/{name}"
             driver.ask(do="serve", json=f"{name}-json", bytes=f"{name}-bytes", database=database)
             run(name, "lost")
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("file")
         finish = ["restore", "finish", "--accept-loss"]
         wait_for("all are read", lambda: not self.ask(*finish, codes=(0, 1))["unread"], LIMIT)
@@ -87,7 +87,7 @@ class Restored(Operated):
         self.ask("backup", "file")
         handle.approve(b"")
         self.assertTrue(handle.wait())
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("file")
         finish = ["restore", "finish", "--accept-loss", "--write-off=pay"]
         self.assertEqual(list(self.ask(*finish, codes=(1,))["undecided"]), [str(handle.xid)])
@@ -99,14 +99,14 @@ class Restored(Operated):
 
         self.nodes.start(5, self.configure(5))
         for node in FOUNDERS:
-            self.nodes.start(node, self.folder / f"{node}.toml")
+            self.nodes.start(node)
         for node in FOUNDERS:
             self.assertEqual(self.nodes.processes[node].wait(LIMIT), 1)
             self.assertIn("from before a restore: node 5", self.nodes.log(node))
             self.nodes.kill(node)
 
         self.http = f"127.0.0.1:{free_ports(1)[0]}"
-        self.resources += (f'http = "{self.http}"',)
+        self.nodes.settings += (f'http = "{self.http}"',)
         self.assertEqual(self.post("/v1/transactions", commit=True)["outcome"], "COMMITTED")
         self.assertEqual(self.post("/v1/sagas", steps=[{"resource": "pay"}], wait="90s")["outcome"], "COMMITTED")
 
@@ -124,7 +124,7 @@ class Restored(Operated):
         for key in xids:
             (handle := self.client.find_saga(key)).approve(b"")
             self.assertTrue(handle.wait())
-        self.lose_all()
+        self.nodes.kill_all()
         time.sleep(max(0, overdue_at - time.monotonic()))
         self.restore("file")
         finish = ["restore", "finish", "--accept-loss", "--write-off=pay"]
@@ -154,7 +154,7 @@ class Restored(Operated):
         xid = saga.start().xid
         self.assertTrue(has_begun.wait(LIMIT))
         self.ask("backup", "file")
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("file")
         wait_for("it is read", lambda: not self.ask("restore", "finish", codes=(1,))["unread"], LIMIT)
         self.ask("restore", "finish", "--accept-loss", f"--continued={xid}")
@@ -177,7 +177,7 @@ class Restored(Operated):
         self.stack.enter_context(verdict.Participants(self.connect(), {"wallet": table})).attach()
         self.stack.callback(may_list.set)
         self.ask("backup", "file")
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("file")
         wait_for("it is fenced", lambda: b"wallet" not in self.command("restore", "resume").stdout, LIMIT)
         thaw = ["tx", "thaw", xid, "--outcome=aborted", "--force"]
@@ -202,7 +202,7 @@ class Restored(Operated):
         self.ask("backup", "file")
         xid = run().xid
         self.assert_refused("run the drill in a network", "restore", "file", "--drill", "--config", self.configure(5))
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("file")
         wait_for("it is read", lambda: not self.ask("restore", "finish", "--accept-loss", codes=(1,))["unread"], LIMIT)
         self.ask("tx", "thaw", xid, "--outcome=committed", "--force", "--idempotency-key=order")
@@ -240,10 +240,10 @@ class Restored(Operated):
         self.assertTrue(self.connect().begin_once(key).commit())
 
     def start_only_founders(self):
-        self.lose_all()
+        self.nodes.kill_all()
         for node in FOUNDERS:
             (self.folder / f"{node}/superseded").unlink(missing_ok=True)
-            self.nodes.start(node, self.folder / f"{node}.toml")
+            self.nodes.start(node)
 
     def test_a_drill_stops_no_node(self):
         self.found()
@@ -256,7 +256,7 @@ class Restored(Operated):
         self.assert_founders_go_on()
 
     def assert_founders_go_on(self):
-        self.nodes.start(3, self.folder / "3.toml")
+        self.nodes.start(3)
         self.ask("cluster", "limits", nodes=[3])
         time.sleep(2)
         self.assertEqual([self.nodes.processes[node].poll() for node in FOUNDERS], [None] * 3)
@@ -265,8 +265,8 @@ class Restored(Operated):
         self.found()
         founders = self.restore_while_out_of_reach(meanwhile=self.hand_over_to_a_new_node)
         self.assertEqual([process.wait(LIMIT) for process in founders], [1] * 3)
-        self.lose_all()
-        self.nodes.start(1, self.folder / "1.toml")
+        self.nodes.kill_all()
+        self.nodes.start(1)
         self.assertEqual(self.nodes.processes[1].wait(LIMIT), 1)
         self.assertRegex(self.nodes.log(1), "from before a restore.*delete .*superseded")
         self.start_only_founders()
@@ -278,7 +278,7 @@ class Restored(Operated):
         self.found('resources.bank = "postgres"', f'databases.bank.dsn_file = "{file}"')
         self.assertEqual([process.wait(LIMIT) for process in self.restore_while_out_of_reach("--drill")], [1] * 3)
         postgres.sql("CREATE TABLE fence AS SELECT * FROM verdict_incarnation")
-        self.lose_all()
+        self.nodes.kill_all()
         postgres.sql("DELETE FROM verdict_incarnation")
         self.start_only_founders()
         self.assert_nothing_is_lost()
@@ -286,7 +286,7 @@ class Restored(Operated):
         leader = self.ask("cluster", "status")["leader"]
         postgres.sql("INSERT INTO verdict_incarnation SELECT * FROM fence")
         self.assertEqual(self.nodes.processes[leader].wait(LIMIT), 1)
-        self.lose_all()
+        self.nodes.kill_all()
         self.ask("backup", "last", "--data", leader, "--number", leader)
         self.ask("restore", "last", "--config", config := self.configure(4))
         self.nodes.start(4, config)

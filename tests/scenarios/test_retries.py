@@ -10,10 +10,10 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-from databases import MariaDb, Postgres
 from fixtures import Driver
-from servers import Cluster, wait_for
+from rig.cluster import Cluster
+from rig.databases import MariaDb, Postgres
+from rig.waits import wait_for
 from test_scenarios import DRIVERS, expect, passes
 
 SCENARIOS = tomllib.loads(Path(__file__).with_name("retries.toml").read_text(encoding="utf-8"))["scenario"]
@@ -105,5 +105,5 @@ def main(names):
 
 
 if __name__ == "__main__":
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     sys.exit(main(sys.argv[1:] or list(DRIVERS)))

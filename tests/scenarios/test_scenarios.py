@@ -18,9 +18,9 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-from fixtures import LIMIT, Driver, Servers
-from servers import BINARY
+from fixtures import Driver, Servers
+from rig import BINARY
+from rig.waits import LIMIT
 
 HERE = Path(__file__).resolve().parent
 SCENARIOS = tomllib.loads((HERE / "scenarios.toml").read_text(encoding="utf-8"))["scenario"]
@@ -198,6 +198,6 @@ def main(names):
 
 
 if __name__ == "__main__":
-    # The module `servers` has taken the path of the binary.
+    # The rig has taken the path of the binary.
     usual = list(COMMANDS) if os.environ.get("VERDICT_TEST_FULL") == "1" else [*DRIVERS, "node_nestjs"]
     sys.exit(main(sys.argv[1:] or usual))

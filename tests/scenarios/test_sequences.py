@@ -13,11 +13,10 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
+from rig import BINARY
 from sequences import plan
 from sequences.audit import MARGIN, Audit, list_keys
 from sequences.events import Events
-from servers import BINARY
 
 SEED = os.environ.get("VERDICT_TEST_SEED")
 FIXED_SEEDS = (351, 409, 819, 1595, 1809, 1934, 2766, 2938)

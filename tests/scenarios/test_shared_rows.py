@@ -19,10 +19,12 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from databases import MariaDb, Postgres
-from fixtures import LIMIT, start
 from libraries import engine_for
-from servers import BINARY, Cluster, wait_for
+from rig import BINARY
+from rig.cluster import Cluster
+from rig.databases import MariaDb, Postgres
+from rig.processes import start
+from rig.waits import LIMIT, wait_for
 from sqlalchemy import orm, text
 
 SECONDS, KILLS = (300, 19) if os.environ.get("VERDICT_TEST_FULL") == "1" else (15, 2)

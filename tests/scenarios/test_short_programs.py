@@ -5,17 +5,15 @@ Usage: python test_short_programs.py PATH_OF_THE_VERDICT_BINARY
 
 import contextlib
 import itertools
-import sys
 import unittest
 import uuid
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from databases import Postgres
-from fixtures import LIMIT, Book, Driver
-from operated import Operated
-from servers import wait_for
+from fixtures import Book, Driver
+from rig.configs import database_settings
+from rig.databases import Postgres
+from rig.operated import Operated
+from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
 
@@ -23,11 +21,10 @@ class ShortPrograms(Operated):
     def setUp(self) -> None:
         postgres, self.accounts = Postgres(), itertools.count()
         self.book = Book(self.enterContext(contextlib.ExitStack()), postgres, 4 * len(DRIVERS))
-        (dsn := postgres.folder / "dsn").write_text(postgres.url)
-        lines = [f'resources.{name} = "postgres"\ndatabases.{name}.dsn_file = "{dsn}"' for name in ("debit", "credit")]
-        self.found(*lines, 'resources.seats = "stream"')
+        debit, credit = (database_settings(name, postgres.url, postgres.folder) for name in ("debit", "credit"))
+        self.found(*debit, *credit, 'resources.seats = "stream"')
         self.ask("backup", "file")
-        self.lose_all()
+        self.nodes.kill_all()
         self.restore("file")
         self.stack.callback((table := verdict.BranchTable(self.folder / "seats.db", *[lambda *_: None] * 3)).close)
         self.stack.enter_context(verdict.Participants(self.connect(), {"seats": table})).attach()

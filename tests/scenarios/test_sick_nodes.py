@@ -10,14 +10,11 @@ import sys
 import time
 import unittest
 import uuid
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
 from faults.network import closed_port, cut, enter_own_network, narrow
 from faults.site import PORT, Site
-from fixtures import LIMIT
-from servers import wait_for
+from rig.waits import LIMIT, wait_for
 
 IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
 # No participant attaches there, so its sagas stay open.

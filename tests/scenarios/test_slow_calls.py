@@ -15,11 +15,11 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
-
-from databases import Postgres
 from leader import PATIENCE, Leader, request, stamped
-from servers import BINARY, free_ports, wait_for
+from rig import BINARY
+from rig.databases import Postgres
+from rig.ports import free_ports
+from rig.waits import wait_for
 from verdict.testing import Node
 
 DRIVERS = Path(__file__).with_name("drivers")

@@ -8,16 +8,14 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import unittest
-import urllib.request
-from pathlib import Path
 from unittest import mock
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import verdict
-from fixtures import LIMIT
-from servers import BINARY, Nodes, free_ports, wait_for
+from rig import BINARY
+from rig.cluster import Nodes
+from rig.processes import fake_clock, remove_clock_files
+from rig.waits import LIMIT, wait_for
 
 NODES = (1, 2, 3)
 TABLE = 32_768
@@ -42,14 +40,11 @@ class Tables(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
-        cls.nodes = Nodes()
+        cls.nodes = Nodes(count=4, has_http=True)
         cls.addClassCleanup(cls.nodes.stop)
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(8)]
-        cls.addresses, cls.http = dict(enumerate(addresses[:4], 1)), dict(enumerate(addresses[4:], 1))
-        for node in NODES:
-            cls.configure(node, *(f'nodes.{other} = "{cls.addresses[other]}"' for other in NODES))
-            cls.start(node)
-        cls.client = cls.enterClassContext(verdict.Client(addresses[:3], deadline=LIMIT))
+        cls.addresses = cls.nodes.addresses
+        cls.nodes.start_founders()
+        cls.client = cls.enterClassContext(verdict.Client(map(cls.addresses.get, NODES), deadline=LIMIT))
         cls.commits = {}
         # An hour may end in between, and seal a small table of keys.
         while not any(path.stat().st_size > 30 * TABLE for path in cls.tables(1, "keys")):
@@ -60,19 +55,13 @@ class Tables(unittest.TestCase):
         cls.wait_until_whole()
 
     @classmethod
-    def configure(cls, node, *lines):
-        lines = ['cluster = "test"', f"node = {node}", f'data = "{node}"', f'http = "{cls.http[node]}"', *lines]
-        (cls.nodes.folder / f"{node}.toml").write_text("\n".join(lines))
-
-    @classmethod
     def start(cls, *nodes):
         for node in nodes:
-            cls.nodes.start(node, cls.nodes.folder / f"{node}.toml")
+            cls.nodes.start(node)
 
     @classmethod
-    def ask(cls, *command, nodes=NODES, check=True, timeout=LIMIT):
-        command = [BINARY, *command, "--node", ",".join(map(cls.addresses.get, nodes)), f"--timeout={timeout:.0f}s"]
-        done = subprocess.run([*command, "-o", "json"], capture_output=True, timeout=900, cwd=cls.nodes.folder)
+    def ask(cls, *command, nodes=NODES, check=True, seconds=LIMIT):
+        done = cls.nodes.command(*command, "-o", "json", nodes=nodes, seconds=seconds)
         assert done.returncode == 0 or not check, done
         return json.loads(done.stdout or "{}")
 
@@ -129,8 +118,7 @@ class Tables(unittest.TestCase):
             self.wait_until_whole()
 
     def test_3_without_a_leader_too(self):
-        for node in NODES:
-            self.nodes.kill(node)
+        self.nodes.kill_all()
         self.tables(1, "keys")[-1].unlink()
         self.tables(2, "outcomes")[0].write_bytes(b"")
         self.start(*NODES)
@@ -140,8 +128,7 @@ class Tables(unittest.TestCase):
     def test_4_without_a_whole_copy_a_key_gets_an_error_and_other_work_goes_on(self):
         # No entry that a start applies again may need the table.
         self.ask("bench", "--work=votes", "--payload=4096", "--count=600", "--warm-up=0s")
-        for node in NODES:
-            self.nodes.kill(node)
+        self.nodes.kill_all()
         for node in NODES:
             damage(self.tables(node, "keys")[-1])
         self.start(*NODES)
@@ -152,8 +139,8 @@ class Tables(unittest.TestCase):
         ):
             client.begin_once(next(iter(self.commits)))
         self.assertIn("cannot read 1 of its sections", str(self.ask("doctor", check=False)))
-        with urllib.request.urlopen(f"http://{self.http[self.ask('cluster', 'status')['leader']]}/metrics") as reply:
-            self.assertIn(b"\nverdict_damaged_sections 1", reply.read())
+        leader = self.ask("cluster", "status")["leader"]
+        self.assertIn("\nverdict_damaged_sections 1", self.nodes.read_metrics(leader))
         self.assertFalse(self.ask("node", "can-stop", "1", check=False)["can_stop"])
         self.ask("backup", "damaged", check=False)
         self.assertFalse((self.nodes.folder / "damaged").exists())
@@ -175,12 +162,12 @@ class Tables(unittest.TestCase):
         damage(next(self.nodes.folder.glob("following/sealed-keys*")), first=0)
         self.assertNotIn("log_index", self.ask("restore", "--check", "following", check=False))
         self.follow()
-        for node in NODES:
-            self.nodes.kill(node)
+        self.nodes.kill_all()
         self.ask("backup", "of-folder", "--data=3", "--number=3")
-        self.configure(4, f'join = ["{self.addresses[4]}"]', f'nodes.4 = "{self.addresses[4]}"')
+        self.nodes.founders = [4]
+        self.nodes.configure(4)
         for name in ("of-cluster", "of-folder", "following"):
-            self.ask("restore", name, "--config=4.toml", timeout=1)
+            self.ask("restore", name, "--config=4.toml", seconds=1)
             self.start(4)
             self.ask("restore", "resume", nodes=[4])
             self.wait_until_whole([4])
@@ -190,11 +177,9 @@ class Tables(unittest.TestCase):
             shutil.rmtree(self.nodes.folder / "4")
 
     def start_a_day_later(self, node):
-        library = next(it for at in ("lib*/*", "lib*") for it in Path("/usr").glob(f"{at}/faketime/libfaketimeMT.so.1"))
-        with mock.patch.dict(os.environ, LD_PRELOAD=str(library), FAKETIME="+26h", FAKETIME_DONT_FAKE_MONOTONIC="1"):
+        with mock.patch.dict(os.environ, fake_clock(FAKETIME="+26h")):
             self.start(node)
-        for name in ("faketime_shm", "sem.faketime_sem"):
-            self.addClassCleanup(Path(f"/dev/shm/{name}_{self.nodes.processes[node].pid}").unlink, missing_ok=True)
+        self.addClassCleanup(remove_clock_files, self.nodes.processes[node])
 
     def test_6_an_idle_cluster_frees_its_disks_after_a_day(self):
         self.start(1, 2)

@@ -6,7 +6,8 @@ import http.server
 import threading
 from dataclasses import dataclass
 
-from shop import LIMIT, free_ports
+from rig.ports import free_ports
+from rig.waits import LIMIT
 
 OF_ONE_HOP = {"connection", "content-length", "host", "keep-alive", "transfer-encoding"}
 

@@ -1,6 +1,5 @@
 """The databases, the cluster and the programs of the scenarios."""
 
-import contextlib
 import json
 import os
 import subprocess
@@ -12,11 +11,11 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-import psycopg
-import pymysql
-
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-from servers import BINARY, ROOT, Cluster, Server, free_ports, is_listening, wait_for
+from rig import BINARY, ROOT, databases
+from rig.cluster import Cluster
+from rig.ports import free_ports, is_listening
+from rig.servers import Server
+from rig.waits import LIMIT, wait_for
 
 FOLDER = ROOT / "tests/services/programs"
 JVM = ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-jar"]
@@ -30,8 +29,6 @@ PROGRAMS = {
 }
 # Quarkus has no gRPC, and test_quarkus.py runs its scenarios.
 LANGUAGES = os.environ.get("LANGUAGES", ",".join(name for name in PROGRAMS if name != "quarkus")).split(",")
-# In seconds. Only a failing scenario waits this long.
-LIMIT = 90
 STOCK = 1000
 
 
@@ -56,43 +53,25 @@ def call(address, *steps, **options):
     return {"call": address, "steps": steps, **options}
 
 
-class Database:
+class Database(databases.Database):
     """`line` has no key, so that work which commits twice shows."""
 
     def __init__(self, resource, url):
-        self.resource, self.url, self.is_postgres = resource, url, url.startswith("postgres")
+        super().__init__(url)
+        self.resource, self.is_postgres = resource, url.startswith("postgres")
         self._items = iter(range(STOCK))
         self.sql("CREATE TABLE line (tag varchar(40))")
         self.sql("CREATE TABLE stock (id int PRIMARY KEY, items int NOT NULL CHECK (items >= 0))")
         self.sql("INSERT INTO stock VALUES " + ", ".join(f"({item}, 10)" for item in range(STOCK)))
 
-    def connect(self):
-        if self.is_postgres:
-            return psycopg.connect(self.url, autocommit=True)
-        port = int(self.url.split(":")[2].split("/")[0])
-        return pymysql.connect(
-            host="127.0.0.1", port=port, user="root", database=self.resource, autocommit=True, ssl_disabled=True
-        )
-
-    def sql(self, statement):
-        with contextlib.closing(self.connect()) as connection:
-            cursor = connection.cursor()
-            cursor.execute(statement)
-            return list(cursor.fetchall()) if cursor.description else []
-
     def lines(self, tag):
-        return self.sql(f"SELECT count(*) FROM line WHERE tag = '{tag}'")[0][0]
+        return self.value(f"SELECT count(*) FROM line WHERE tag = '{tag}'")
 
     def new_item(self):
         return next(self._items)
 
     def items(self, item):
-        return self.sql(f"SELECT items FROM stock WHERE id = {item}")[0][0]
-
-    def prepared(self):
-        if self.is_postgres:
-            return self.sql("SELECT gid FROM pg_prepared_xacts")
-        return self.sql("XA RECOVER /*M! FORMAT='SQL' */ /*!80000 CONVERT XID */")
+        return self.value(f"SELECT items FROM stock WHERE id = {item}")
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cases import Case, for_each_caller, shop
 from gateway import Gateway, Response
-from shop import LANGUAGES, LIMIT, after, call, free_ports, new_tag, wait_for, write
+from rig.ports import free_ports
+from rig.waits import LIMIT, wait_for
+from shop import LANGUAGES, after, call, new_tag, write
 
 
 class Languages(Case):

@@ -14,7 +14,8 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from gateway import Gateway
-from shop import LANGUAGES, Shop, after, call, new_tag, wait_for, write
+from rig.waits import wait_for
+from shop import LANGUAGES, Shop, after, call, new_tag, write
 
 KILLS = 200
 CLIENTS = 4

@@ -5,17 +5,16 @@ Usage: python test_mariadb.py PATH_OF_THE_VERDICT_BINARY
 
 import contextlib
 import subprocess
-import sys
 import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from gateway import Gateway
-from shop import LANGUAGES, ROOT, Cluster, Database, Program, call, new_tag, wait_for, write
-
-sys.path.append(str(ROOT / "tests/scenarios"))
-from replicated import MariaDb
+from rig.cluster import Cluster
+from rig.replicated import MariaDb
+from rig.waits import wait_for
+from shop import LANGUAGES, Database, Program, call, new_tag, write
 
 CHECKSUM = "CHECKSUM TABLE bank.line, bank.stock, bank.verdict_branches"
 

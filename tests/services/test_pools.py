@@ -9,7 +9,8 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from cases import Case, for_each_caller, for_each_service, shop
-from shop import LANGUAGES, after, call, new_tag, take, wait_for, write
+from rig.waits import wait_for
+from shop import LANGUAGES, after, call, new_tag, take, write
 
 # MariaDB and MySQL take minutes.
 for_each_pool = for_each_service if "VERDICT_TEST_FULL" in os.environ else for_each_caller

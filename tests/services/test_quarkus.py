@@ -6,36 +6,31 @@ Usage: python test_quarkus.py PATH_OF_THE_VERDICT_BINARY [TEST ...]
 import contextlib
 import json
 import os
-import sys
 import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.parse import urlsplit
 
 os.environ["LANGUAGES"] = "quarkus"
-sys.path.append(str(Path(__file__).resolve().parents[1] / "scenarios"))
 from cases import Case, shop
 from gateway import Gateway
-from proxy import Proxy
-from shop import LIMIT, Program, call, new_tag, take, wait_for, write
+from rig.proxy import Proxy
+from rig.tiers import IS_FULL, only_in_full
+from rig.waits import LIMIT, wait_for
+from shop import Program, call, new_tag, take, write
 
-IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
 if IS_FULL:
     # The scenarios of all languages, over HTTP.
     from test_callers import Callers, Languages  # noqa: F401
     from test_services import Services  # noqa: F401
 
 orders, stock, mariadb, mysql = shop.databases
-only_in_full = unittest.skipUnless(IS_FULL, "starts the application several times")
-
-
-def port_of(database):
-    return int(database.url.split(":")[2].split("/")[0])
 
 
 def jdbc_url(database, port=None):
     product = "postgresql" if database.is_postgres else "mariadb"
-    return f"jdbc:{product}://127.0.0.1:{port or port_of(database)}/{database.resource}"
+    return f"jdbc:{product}://127.0.0.1:{port or urlsplit(database.url).port}/{database.resource}"
 
 
 def reactive_url(database):
@@ -243,7 +238,7 @@ class OneApplication(QuarkusCase):
 class Failures(QuarkusCase):
     def kill_at(self, pattern, lost, transfers):
         """PostgreSQL loses the request or the reply of this statement, and the application dies there."""
-        proxy = Proxy(port_of(orders))
+        proxy = Proxy(urlsplit(orders.url).port)
         app = start(self.stack, {"quarkus.datasource.jdbc.url": jdbc_url(orders, proxy.port) + "?sslmode=disable"})
         with ThreadPoolExecutor(1) as pool, proxy.losing(pattern, lost) as fault:
             pool.submit(app.begin, *transfer(self.tag))
@@ -260,7 +255,7 @@ class Failures(QuarkusCase):
         self.kill_at(b"PREPARE TRANSACTION", "reply", transfers=0)
 
     def test_an_unknown_outcome_is_no_success_for_observers(self):
-        proxy = Proxy(port_of(orders))
+        proxy = Proxy(urlsplit(orders.url).port)
         app = start(self.stack, {"quarkus.datasource.jdbc.url": jdbc_url(orders, proxy.port) + "?sslmode=disable"})
 
         def cut(request):
@@ -287,7 +282,7 @@ class Starts(QuarkusCase):
         self.assert_refused({"verdict.datasource.resource": "postgresql"}, "set verdict.datasource.resource")
         self.assert_refused({"quarkus.transaction-manager.default-transaction-timeout": "0"}, "at least one second")
         misspelt = {
-            "quarkus.datasource.mysql.jdbc.url": f"jdbc:mysql://127.0.0.1:{port_of(mysql)}/oracle",
+            "quarkus.datasource.mysql.jdbc.url": f"jdbc:mysql://127.0.0.1:{urlsplit(mysql.url).port}/oracle",
             "quarkus.datasource.mysql.jdbc.additional-jdbc-properties.sslMod": "REQUIRED",
         }
         self.assert_refused(misspelt, "sslMod")

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from cases import Case, for_each_service, shop
 from gateway import Gateway
-from shop import LANGUAGES, Cluster, Program, call, take, write
+from rig.cluster import Cluster
+from shop import LANGUAGES, Program, call, take, write
 from verdict.types import new_xid
 
 

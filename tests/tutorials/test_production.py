@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
-
+from rig import BINARY, ROOT
+from rig.ports import is_listening
+from rig.servers import Server
+from rig.waits import wait_for
 from test_tutorials import Terminal
-from testkit import BINARY, ROOT, Server, is_listening, wait_for
 from tutorial import read_steps
 
 MACHINES = [f"10.0.0.{number}" for number in range(1, 6)]

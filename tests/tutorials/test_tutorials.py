@@ -18,11 +18,9 @@ import urllib.request
 from pathlib import Path
 from urllib.parse import urljoin
 
+from rig import BINARY, ROOT
+from rig.ports import free_ports, is_listening
 from tutorial import Commands, File, Visit, is_shown, read_steps
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
-
-from testkit import BINARY, ROOT, free_ports, is_listening
 
 PAGES = ROOT / "docs/start"
 # Those of `verdict dev` stay in a row.

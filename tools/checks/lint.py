@@ -19,8 +19,7 @@ NODE_DRIVERS = "benches/peers/node"
 TYPED_TESTS = (
     "tests/releases/rust_examples.py",
     "tests/releases/spring_properties.py",
-    "tests/support/",
-    "tests/tutorials/test_readme.py",
+    "tests/support/limit.py",
 )
 TSC = [f"{NODE_DRIVERS}/node_modules/.bin/tsc", "--project"]
 

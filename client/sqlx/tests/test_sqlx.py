@@ -7,11 +7,9 @@ import contextlib
 import os
 import subprocess
 import sys
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "sdk/python/tests"))
-from databases import MariaDb, Postgres
-from servers import BINARY, ROOT
+from rig import BINARY, ROOT
+from rig.databases import MariaDb, Postgres
 from verdict.testing import Node
 
 # The cluster soon ends what a dead application has left.

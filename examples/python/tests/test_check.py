@@ -12,8 +12,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/support"))
-from testkit import BINARY, ROOT, free_ports
+from rig import BINARY, ROOT
+from rig.ports import free_ports
 
 
 def documented_command() -> list[str]:

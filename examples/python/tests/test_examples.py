@@ -14,8 +14,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/support"))
-from testkit import BINARY, ROOT, Server, execute, free_ports, query, wait_for
+from rig import BINARY, ROOT
+from rig.ports import free_ports
+from rig.queries import prepared, sql
+from rig.servers import Server
+from rig.waits import wait_for
 
 EXAMPLES = ROOT / "examples/python"
 
@@ -75,14 +78,14 @@ def check_saga():
 
 def check_transfer(bank, shop):
     def balances():
-        return [query(url, "SELECT balance FROM account")[0] for url in (bank, shop)]
+        return [sql(url, "SELECT balance FROM account")[0][0] for url in (bank, shop)]
 
     assert run("transfer.py", bank, shop, "5") == (0, "COMMITTED")
     assert balances() == [95, 5]
     code, output = run("transfer.py", bank, shop, "96")
     assert code == 1 and "account_balance_check" in output, output
     assert balances() == [95, 5]
-    assert query(bank, "SELECT count(*) FROM pg_prepared_xacts") == (0,)
+    assert not prepared(bank)
 
     # The example does not report that it has settled its branches. So the cluster judges them by their evidence.
     from verdict_api import connect, pb, services
@@ -131,8 +134,8 @@ def main(binary, stack):
     bank, shop = stack.enter_context(postgres).url, postgres.url.replace("/bank", "/shop")
     try:
         for url, balance in [(bank, 100), (shop, 0)]:
-            execute(url, "CREATE TABLE account (id int PRIMARY KEY, balance bigint NOT NULL CHECK (balance >= 0))")
-            execute(url, f"INSERT INTO account VALUES (1, {balance})")
+            sql(url, "CREATE TABLE account (id int PRIMARY KEY, balance bigint NOT NULL CHECK (balance >= 0))")
+            sql(url, f"INSERT INTO account VALUES (1, {balance})")
         resources = [f"rooms=http://{participant}", f"bank={bank}", f"shop={shop}"]
         flags = [part for resource in resources for part in ("--resource", resource)]
         command = [binary, "dev", "--port", str(first), "--data", folder / "cluster", *flags]

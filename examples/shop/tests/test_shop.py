@@ -8,10 +8,10 @@ import sys
 import unittest
 from pathlib import Path
 
-EXAMPLE = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(EXAMPLE.parents[1] / "tests/support"))
+from rig import BINARY
+from rig.ports import free_ports
 
-from testkit import BINARY, free_ports  # noqa: E402
+EXAMPLE = Path(__file__).resolve().parents[1]
 
 
 class Shop(unittest.TestCase):

@@ -13,24 +13,22 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from rig import BINARY
+from rig.ports import free_ports
+from rig.waits import LIMIT, wait_for
 from verdict._nodes import spawn_node
 
 EXAMPLE = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(EXAMPLE.parents[1] / "tests/support"))
 
-from testkit import BINARY, free_ports  # noqa: E402
 
 SERVICES = {"rooms": 8101, "payments": 8102, "mail": 8103}
 NODES = [1, 2, 3]
 FATES = ["approved", "rejected", "approved", "declined", "approved", "cancelled"]
 
 
-def wait_for(what, read, seconds=90):
-    by = time.monotonic() + seconds
-    while (value := read()) is None:
-        assert time.monotonic() < by, f"not within {seconds} s: {what}"
-        time.sleep(0.1)
-    return value
+def wait_for_reply(what, read):
+    """An empty list is a reply too."""
+    return wait_for(what, lambda: (reply := read()) is not None and [reply], LIMIT, pause=0.1)[0]
 
 
 def curl(port, path, *arguments):
@@ -77,13 +75,13 @@ class Hotel(unittest.TestCase):
             replies = (curl(self.ports[7480 + node], path, *arguments) for node in NODES)
             return next((reply for reply in replies if reply is not None), None)
 
-        return wait_for(path, at_any_node)
+        return wait_for_reply(path, at_any_node)
 
     def books(self, service):
-        return wait_for(service, lambda: curl(self.ports[SERVICES[service]], "/"))
+        return wait_for_reply(service, lambda: curl(self.ports[SERVICES[service]], "/"))
 
     def wait_until(self, xid, condition):
-        return wait_for(xid, lambda: saga if condition(saga := self.call(f"/v1/sagas/{xid}")) else None)
+        return wait_for_reply(xid, lambda: saga if condition(saga := self.call(f"/v1/sagas/{xid}")) else None)
 
     def stay(self, number):
         guest, fate = f"guest {number}", FATES[number % len(FATES)]
@@ -108,9 +106,8 @@ class Hotel(unittest.TestCase):
         pending = []
         with ThreadPoolExecutor(len(FATES)) as pool:
             for victim in ["leader", "rooms", "payments", "leader", "mail"]:
-                victim = (
-                    wait_for("a leader", lambda: self.call("/v1/cluster")["leader"]) if victim == "leader" else victim
-                )
+                if victim == "leader":
+                    victim = wait_for_reply("a leader", lambda: self.call("/v1/cluster")["leader"])
                 pending += [pool.submit(self.stay, len(pending) + number) for number in range(2 * len(FATES))]
                 time.sleep(0.3)
                 self.kill(victim)

@@ -6,9 +6,9 @@ from unittest import mock
 
 import sqlalchemy
 import verdict
-from databases import MariaDb, Postgres
 from libraries import engine_for
-from servers import BINARY
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
 from sqlalchemy import orm
 from verdict.testing import Node
 

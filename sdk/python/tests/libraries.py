@@ -9,8 +9,8 @@ import psycopg
 import psycopg2.extras
 import pymysql
 import sqlalchemy
-from databases import play
 from django.conf import settings
+from shortcuts import play
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from verdict._rpc._calls import with_block

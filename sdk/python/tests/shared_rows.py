@@ -7,9 +7,11 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
-from databases import MariaDb, Postgres, play
 from libraries import Library, all_libraries
-from servers import BINARY, start_pgbouncer
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
+from rig.servers import start_pgbouncer
+from shortcuts import play
 from verdict._rpc._calls import run, run_async, with_block
 from verdict.testing import Node
 

@@ -15,9 +15,10 @@ import asyncmy
 import mysql.connector.aio
 import verdict
 from branches import PAY, BranchTest
-from databases import IS_MYSQL
 from libraries import engine_for
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import IS_MYSQL
+from rig.waits import wait_for
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from verdict.testing import Node

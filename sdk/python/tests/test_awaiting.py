@@ -12,8 +12,8 @@ import asyncpg
 import psycopg
 import verdict
 from branches import PAY, BranchTest
-from databases import new_event
 from libraries import engine_for
+from shortcuts import new_event
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from verdict.context import AsgiMiddleware

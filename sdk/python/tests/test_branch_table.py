@@ -14,9 +14,11 @@ from pathlib import Path
 
 import psycopg
 import verdict
-from servers import ROOT, Bank, execute, query
-from verdict._rpc._calls import run, run_async
+from rig import ROOT
+from rig.databases import Postgres
+from rig.queries import sql
 from verdict._participant._rules import State
+from verdict._rpc._calls import run, run_async
 from verdict.types import new_xid
 
 CLUSTER = uuid.uuid4().bytes
@@ -214,17 +216,17 @@ class PostgresTable(SqliteTable):
 
     @classmethod
     def setUpClass(cls):
-        cls.server = Bank()
+        cls.server = Postgres()
         cls.addClassCleanup(cls.server.stop)
 
     def setUp(self):
         for name in ("verdict_branch", "verdict_stamp", "verdict_horizon"):
-            execute(self.server.bank, f"DROP TABLE IF EXISTS {name}")
+            sql(self.server.bank, f"DROP TABLE IF EXISTS {name}")
         self.open(self.server.bank)
 
     def test_a_deferred_constraint_refuses(self):
         deferred = "ALTER TABLE seat ADD FOREIGN KEY (held_by) REFERENCES seat (name) DEFERRABLE INITIALLY DEFERRED"
-        execute(self.server.bank, deferred)
+        sql(self.server.bank, deferred)
         with self.assertRaises(verdict.Refusal) as refused:
             self.table.prepare(branch())
         self.assertEqual(refused.exception.code, "23503")
@@ -239,7 +241,7 @@ class PostgresTable(SqliteTable):
             self.assertEqual((refused.exception.code, refused.exception.retryable), ("55P03", True))
             with self.assertRaises(psycopg.errors.LockNotAvailable):
                 self.table.prepare(branch(is_step=True))
-        state = query(self.server.bank, "SELECT state FROM verdict_branch")
+        state = sql(self.server.bank, "SELECT state FROM verdict_branch")[0]
         self.assertEqual(state, (State.REFUSED,))
 
 
@@ -295,7 +297,7 @@ class AsyncPostgresTable(PostgresTable):
             await table.close()
 
         asyncio.run(check())
-        execute(self.server.bank, "LOCK TABLE seat; LOCK TABLE verdict_branch")
+        sql(self.server.bank, "LOCK TABLE seat; LOCK TABLE verdict_branch")
         self.assertEqual(self.seats(), [(False, 0), (False, 0)])
 
 

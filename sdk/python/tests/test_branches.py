@@ -16,11 +16,11 @@ import pymysql
 import sqlalchemy
 import verdict
 from branches import PAY, Account, BranchTest, lose_reply_to_commit
-from databases import new_event
 from django.db import connections, transaction
 from libraries import all_libraries, for_each
 from psycopg_pool import ConnectionPool
-from servers import BINARY
+from rig import BINARY
+from shortcuts import new_event
 from sqlalchemy import event, orm
 from verdict._rpc import _api
 from verdict._rpc._calls import with_block

@@ -17,7 +17,7 @@ import anyio
 import verdict
 from branches import Account, BranchTest
 from libraries import engine_for
-from servers import wait_for
+from rig.waits import wait_for
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncSession
 

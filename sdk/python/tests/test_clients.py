@@ -17,7 +17,9 @@ from unittest import mock
 import grpc
 import verdict
 from error_details import trailers
-from servers import ROOT, Cluster, free_ports
+from rig import ROOT
+from rig.cluster import Cluster
+from rig.ports import free_ports
 from verdict._rpc import _api
 
 

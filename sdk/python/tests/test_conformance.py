@@ -9,8 +9,9 @@ import unittest
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from databases import MariaDb
-from servers import BINARY, free_ports
+from rig import BINARY
+from rig.databases import MariaDb
+from rig.ports import free_ports
 
 
 class Conformance(unittest.TestCase):

@@ -19,8 +19,8 @@ from urllib.parse import quote
 import psycopg
 import pymysql
 import verdict
-from databases import MariaDb, Postgres
-from servers import wait_for
+from rig.databases import MariaDb, Postgres
+from rig.waits import wait_for
 from test_branch_table import branch
 from verdict._db._locations import mysql_options
 

@@ -16,11 +16,19 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
 from google.protobuf import wrappers_pb2
-from servers import Cluster
+from rig.cluster import Cluster
 from starlette.applications import Starlette
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
-from verdict.context import AsgiMiddleware, GrpcInterceptor, GrpcServerInterceptor, TransactionContext, WsgiMiddleware, current, intercept
+from verdict.context import (
+    AsgiMiddleware,
+    GrpcInterceptor,
+    GrpcServerInterceptor,
+    TransactionContext,
+    WsgiMiddleware,
+    current,
+    intercept,
+)
 from verdict.types import new_xid
 
 

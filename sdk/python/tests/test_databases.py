@@ -16,7 +16,11 @@ import psycopg
 import sqlalchemy
 import verdict
 from psycopg_pool import ConnectionPool
-from servers import BINARY, Bank, Cluster, execute, query, wait_for
+from rig import BINARY
+from rig.cluster import Cluster
+from rig.databases import Postgres
+from rig.queries import sql
+from rig.waits import wait_for
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from verdict.testing import Node
@@ -80,7 +84,7 @@ class Gate(verdict.ResourceManager):
 class Transfers(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.server = Bank()
+        cls.server = Postgres()
         cls.addClassCleanup(cls.server.stop)
         # It presumes after four seconds that an unknown transaction was aborted, not after 90.
         config = '[timeouts]\nvote = "2s"\nmax_vote = "2s"\ngrace = "4s"'
@@ -91,7 +95,7 @@ class Transfers(unittest.TestCase):
 
     def setUp(self):
         for url in (self.server.bank, self.server.shop):
-            execute(url, "UPDATE account SET balance = 100")
+            sql(url, "UPDATE account SET balance = 100")
         self.bank, self.shop = [psycopg.connect(url) for url in (self.server.bank, self.server.shop)]
         self.addCleanup(self.bank.close)
         self.addCleanup(self.shop.close)
@@ -185,7 +189,7 @@ class Transfers(unittest.TestCase):
             terminate = "SELECT pg_terminate_backend({})"
             for end in (
                 lambda: self.bank.close(),
-                lambda: execute(self.server.server, terminate.format(self.bank.info.backend_pid)),
+                lambda: sql(self.server.server, terminate.format(self.bank.info.backend_pid)),
             ):
                 self.bank = psycopg.connect(self.server.bank)
                 counts = []
@@ -311,12 +315,12 @@ class Transfers(unittest.TestCase):
         asyncio.run(cancel(pause=30))
         self.assert_balances(100, 100)
         # During the commit, which is finished first.
-        execute(
+        sql(
             self.server.bank,
             "CREATE OR REPLACE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS "
             "$$ BEGIN PERFORM pg_sleep(1); RETURN NULL; END $$",
         )
-        execute(
+        sql(
             self.server.bank,
             "CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON account DEFERRABLE INITIALLY DEFERRED "
             "FOR EACH ROW EXECUTE FUNCTION slow()",
@@ -324,7 +328,7 @@ class Transfers(unittest.TestCase):
         try:
             asyncio.run(cancel(pause=0))
         finally:
-            execute(self.server.bank, "DROP TRIGGER slow ON account")
+            sql(self.server.bank, "DROP TRIGGER slow ON account")
         self.assert_balances(95, 100)
 
     def test_forked_workers_commit(self):
@@ -385,7 +389,7 @@ class Transfers(unittest.TestCase):
             self.assertIn(end, ([100, 100], [95, 105]), f"killed before step {last}")
         self.assertEqual(ends[0], [100, 100])
         self.assertEqual(ends[-1], [95, 105], "it was decided before the last step")
-        open_transactions = query(self.server.bank, "SELECT count(*) FROM pg_stat_activity WHERE state LIKE 'idle in%'")
+        open_transactions = self.server.sql("SELECT count(*) FROM pg_stat_activity WHERE state LIKE 'idle in%'")[0]
         self.assertEqual(open_transactions, (0,))
 
 

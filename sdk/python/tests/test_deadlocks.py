@@ -20,7 +20,9 @@ from django.db import connections
 from django.db.transaction import atomic, mark_for_rollback_on_error
 from libraries import Library, engine_for
 from psycopg_pool import ConnectionPool
-from servers import ROOT, start_pgbouncer, wait_for
+from rig import ROOT
+from rig.servers import start_pgbouncer
+from rig.waits import wait_for
 from shared_rows import CONFLICT, LIMIT, MYSQL_CONFLICT, SharedRowsTest, accounts, balance, credit, is_free, retry, send
 from sqlalchemy import orm
 from verdict._rpc._calls import with_block

@@ -26,9 +26,11 @@ import psycopg
 import pymysql
 import verdict
 from branches import PAY, BranchTest
-from databases import new_event
 from libraries import Library, SqlAlchemy, all_libraries, for_each
-from servers import BINARY, free_ports, wait_for
+from rig import BINARY
+from rig.ports import free_ports
+from rig.waits import wait_for
+from shortcuts import new_event
 from verdict.testing import Node
 from verdict.types import new_xid
 

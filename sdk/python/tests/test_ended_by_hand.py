@@ -9,10 +9,11 @@ from unittest import mock
 
 import pymysql
 import verdict
-from databases import MariaDb, Postgres
 from django.db import connections
 from libraries import Library, SqlAlchemy, all_libraries, for_each
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
+from rig.waits import wait_for
 from sqlalchemy import event
 from verdict._rpc._api import enum, message
 from verdict._rpc._calls import run, with_block

@@ -23,9 +23,10 @@ import asyncpg
 import psycopg
 import pymysql
 import verdict
-from databases import MariaDb, Postgres, Sqlite, new_event, play
 from libraries import Library, all_libraries, for_each
-from servers import ROOT
+from rig import ROOT
+from rig.databases import MariaDb, Postgres, Sqlite
+from shortcuts import new_event, play
 from verdict import Applied, Effect, Order
 from verdict._event import to_headers
 from verdict._rpc._calls import run, run_async

@@ -14,8 +14,9 @@ from dataclasses import replace
 
 import payments
 import verdict
-from databases import MariaDb, Postgres, Sqlite
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.waits import wait_for
 from verdict.testing import Node
 from verdict.types import new_xid
 

@@ -15,9 +15,12 @@ import httpx
 import sqlalchemy
 import verdict
 from branches import Account
-from databases import MariaDb, Postgres
 from libraries import engine_for
-from servers import BINARY, free_ports, is_listening, stop, wait_for
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
+from rig.ports import free_ports, is_listening
+from rig.processes import stop
+from rig.waits import wait_for
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import declarative_base
 from test_readme import README, example

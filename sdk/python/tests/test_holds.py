@@ -12,8 +12,9 @@ import time
 import unittest
 from unittest import mock
 
-from databases import MariaDb, Postgres
-from servers import Cluster, wait_for
+from rig.cluster import Cluster
+from rig.databases import MariaDb, Postgres
+from rig.waits import wait_for
 from verdict._rpc import _background, _holds
 
 SLOW = 30 if os.environ.get("VERDICT_TEST_FULL") == "1" else 4

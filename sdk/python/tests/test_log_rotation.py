@@ -7,8 +7,8 @@ import unittest
 
 import mysql.connector
 import pymysql
-from databases import MariaDb
-from servers import BINARY
+from rig import BINARY
+from rig.databases import MariaDb
 from verdict.testing import Node
 
 

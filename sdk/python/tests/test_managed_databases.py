@@ -9,7 +9,8 @@ from pathlib import Path
 import psycopg
 import verdict
 from restored_node import RestoredNode
-from servers import Server, execute
+from rig.queries import sql
+from rig.servers import Server
 from verdict._db._mysql import check_settings
 
 AURORA = Path(__file__).with_name("aurora.sql").read_text()
@@ -29,7 +30,7 @@ class ManagedDatabases(unittest.TestCase):
                         open_table(server.url, *settings)
                 open_table(server.url, "verdict.durable_storage=on")
                 open_table(server.url, "neon.timeline_id=4b45")
-                execute(server.url, AURORA)
+                sql(server.url, AURORA)
                 open_table(server.url)
                 with self.assertRaisesRegex(ValueError, "synchronous_commit is off"):
                     open_table(server.url, "verdict.durable_storage=on", "synchronous_commit=off")
@@ -38,9 +39,9 @@ class ManagedDatabases(unittest.TestCase):
         node = RestoredNode(self)
         node.frozen_before = 0
         with Server("postgres") as server, verdict.Client([node.address]) as client, psycopg.connect(server.url) as db:
-            execute(server.url, AURORA)
+            sql(server.url, AURORA)
             with self.assertRaisesRegex(psycopg.Error, "wal_level"):
-                execute(server.url, "SELECT pg_current_wal_lsn()")
+                sql(server.url, "SELECT pg_current_wal_lsn()")
             with client.atomic() as transaction:
                 transaction.enlist_database("bank", db)
                 db.execute("CREATE TABLE item ()")

@@ -11,9 +11,10 @@ import uuid
 
 import psycopg
 import verdict
-from databases import MariaDb, Postgres, Sqlite
 from libraries import Library, all_libraries, for_each
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.waits import wait_for
 from test_readme import example
 from verdict.testing import Node
 

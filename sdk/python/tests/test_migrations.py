@@ -24,9 +24,11 @@ import sqlalchemy
 import verdict
 from alembic import command
 from alembic.config import Config
-from databases import IS_MYSQL, MariaDb, Postgres, Sqlite, new_event
 from django.core.management import call_command
-from servers import BINARY, ROOT, wait_for
+from rig import BINARY, ROOT
+from rig.databases import IS_MYSQL, MariaDb, Postgres, Sqlite
+from rig.waits import wait_for
+from shortcuts import new_event
 from verdict import migrations
 from verdict._rpc._calls import run
 from verdict._transaction._database_check import find_mismatch
@@ -74,7 +76,6 @@ def sibling(server, name, user=None):
         db.url = str(db.folder / name)
     else:
         db.url = f"{url.scheme}://{user}@127.0.0.1:{url.port}/{name}"
-        db.login = {"host": "127.0.0.1", "port": url.port, "user": user, "database": name}
     return db
 
 

@@ -15,7 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import verdict
-from servers import Cluster, wait_for
+from rig.cluster import Cluster
+from rig.waits import wait_for
 from verdict._rpc._channels import Channels
 
 EXITS_WHILE_BUSY = """

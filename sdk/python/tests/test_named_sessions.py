@@ -9,9 +9,10 @@ import unittest
 
 import sqlalchemy
 import verdict
-from databases import MariaDb, Postgres, play
 from libraries import engine_for
-from servers import BINARY
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
+from shortcuts import play
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from verdict._rpc._calls import run, run_async, with_block

@@ -11,7 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pymysql
 import verdict
-from servers import Cluster, free_ports
+from rig.cluster import Cluster
+from rig.ports import free_ports
 from verdict._rpc._calls import run, run_async, with_block
 
 

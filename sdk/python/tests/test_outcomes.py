@@ -23,7 +23,8 @@ from decimal import Decimal
 from unittest import mock
 
 import verdict
-from servers import BINARY, ROOT, wait_for
+from rig import BINARY, ROOT
+from rig.waits import wait_for
 from verdict._core._values import decode_result, describe, encode
 from verdict._rpc import _api
 from verdict._rpc._calls import run

@@ -17,7 +17,9 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from unittest import mock
 
-from servers import BINARY, ROOT, is_listening, wait_for
+from rig import BINARY, ROOT
+from rig.ports import is_listening
+from rig.waits import wait_for
 from verdict._rpc import _api
 from verdict.testing import Cluster, Node
 

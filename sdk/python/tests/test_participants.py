@@ -16,7 +16,11 @@ from pathlib import Path
 
 import grpc
 import verdict
-from servers import BINARY, ROOT, Cluster, free_ports, start_with_tls, stop, wait_for
+from rig import BINARY, ROOT
+from rig.cluster import Cluster, start_with_tls
+from rig.ports import free_ports
+from rig.processes import stop
+from rig.waits import wait_for
 from verdict._rpc import _api
 from verdict._rpc._calls import run
 

@@ -19,10 +19,13 @@ from unittest import mock
 from wsgiref.simple_server import make_server
 
 import grpc
-import httpx
 import sqlalchemy
 import verdict
-from servers import BINARY, ROOT, Bank, execute, query, start_with_tls, wait_for
+from rig import BINARY, ROOT
+from rig.cluster import start_with_tls
+from rig.databases import Postgres
+from rig.queries import sql
+from rig.waits import wait_for
 from starlette.applications import Starlette
 from verdict.testing import Node
 
@@ -37,10 +40,10 @@ def example(section, number=0):
 class Readme(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.server = Bank()
+        cls.server = Postgres()
         cls.addClassCleanup(cls.server.stop)
-        execute(cls.server.bank, "CREATE TABLE seats (seat text, held_by text, sold boolean)")
-        execute(cls.server.bank, "INSERT INTO seats VALUES ('7'), ('8')")
+        sql(cls.server.bank, "CREATE TABLE seats (seat text, held_by text, sold boolean)")
+        sql(cls.server.bank, "INSERT INTO seats VALUES ('7'), ('8')")
         cls.node = cls.enterClassContext(Node({"cinema": "stream", "payments": "stream", "bank": cls.server.bank}, binary=BINARY))
         cls.client = cls.enterClassContext(cls.node.client())
         cls.enterClassContext(mock.patch.dict(os.environ, VERDICT_NODES=cls.node.address))
@@ -54,10 +57,10 @@ class Readme(unittest.TestCase):
         with self.assertRaisesRegex(verdict.Aborted, "is taken"), self.client.atomic(vote_timeout=60) as twice:
             twice.add("cinema", "8")
             twice.add("cinema", "8")
-        wait_for("it is cancelled", lambda: query(self.server.bank, seat) == (False, None))
+        wait_for("it is cancelled", lambda: sql(self.server.bank, seat) == [(False, None)])
         with self.client.atomic() as booking:
             booking.add("cinema", "8")
-        wait_for("it is sold", lambda: query(self.server.bank, seat) == (True, True))
+        wait_for("it is sold", lambda: sql(self.server.bank, seat) == [(True, True)])
         service.send_signal(signal.SIGTERM)
         self.assertEqual(service.wait(60), 0)
 
@@ -114,7 +117,7 @@ class Readme(unittest.TestCase):
                     booking = client.transaction()
                     booking.add("cinema", "7")
                     decisions.append(await booking.commit())
-                sold = lambda: query(server.bank, "SELECT sold FROM seats WHERE seat = '7'") == (True,)  # noqa: E731
+                sold = lambda: sql(server.bank, "SELECT sold FROM seats WHERE seat = '7'") == [(True,)]  # noqa: E731
                 await asyncio.to_thread(wait_for, "it is sold", sold)
             await service["seats"].close()
             return [decision.reason for decision in decisions], booking.xid

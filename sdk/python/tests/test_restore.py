@@ -12,9 +12,11 @@ import uuid
 from unittest import mock
 
 import verdict
-from databases import MariaDb, Postgres, Sqlite, play
 from restored_node import FROZEN, INTERRUPTED, RestoredNode, time_of
-from servers import ROOT, free_ports
+from rig import ROOT
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.ports import free_ports
+from shortcuts import play
 from verdict._participant import _listing
 from verdict._rpc import _api
 from verdict._rpc._dating import XidClock

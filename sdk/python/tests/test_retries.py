@@ -19,7 +19,8 @@ from branches import Account
 from django.db.transaction import atomic
 from fastapi.testclient import TestClient
 from libraries import Library, SqlAlchemy, engine_for
-from servers import ROOT, wait_for
+from rig import ROOT
+from rig.waits import wait_for
 from shared_rows import CONFLICT, LIMIT, MYSQL_CONFLICT, SharedRowsTest, accounts, balance, credit, is_free, retry, send
 from sqlalchemy import event, orm, text
 from verdict._rpc._calls import run, run_async, with_block

@@ -11,8 +11,9 @@ import unittest
 from http.server import ThreadingHTTPServer
 
 import verdict
-from databases import Sqlite
-from servers import BINARY, ROOT, wait_for
+from rig import BINARY, ROOT
+from rig.databases import Sqlite
+from rig.waits import wait_for
 from verdict.testing import Node
 
 EXAMPLE = runpy.run_path(ROOT / "examples/python/http_participant.py")

@@ -13,8 +13,9 @@ from unittest import mock
 
 import grpc
 import verdict
-from databases import MariaDb, Postgres, Sqlite
-from servers import BINARY, free_ports
+from rig import BINARY
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.ports import free_ports
 from verdict._core._values import encode
 from verdict._participant import _stream
 from verdict._rpc import _api

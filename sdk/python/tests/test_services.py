@@ -30,7 +30,6 @@ import requests
 import sqlalchemy
 import uvicorn
 import verdict
-from databases import MariaDb, Postgres
 from django import conf
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
@@ -39,7 +38,10 @@ from django.urls import path
 from fastapi import BackgroundTasks, Depends, FastAPI, Response
 from fastapi.responses import RedirectResponse
 from libraries import engine_for
-from servers import Cluster, free_ports, wait_for
+from rig.cluster import Cluster
+from rig.databases import MariaDb, Postgres
+from rig.ports import free_ports
+from rig.waits import wait_for
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from verdict._rpc import _api

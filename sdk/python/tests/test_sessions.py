@@ -12,9 +12,9 @@ import psycopg
 import sqlalchemy
 import verdict
 from branches import PAY, Account, BranchTest
-from databases import new_event
 from libraries import SqlAlchemy, engine_for, for_each
-from servers import wait_for
+from rig.waits import wait_for
+from shortcuts import new_event
 from sqlalchemy import event, orm, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession

@@ -8,7 +8,8 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 import verdict
-from servers import Cluster, wait_for
+from rig.cluster import Cluster
+from rig.waits import wait_for
 
 
 class Gate(verdict.ResourceManager):

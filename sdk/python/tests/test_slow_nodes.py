@@ -12,7 +12,8 @@ from pathlib import Path
 import grpc
 import verdict
 from error_details import trailers
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.waits import wait_for
 from verdict._rpc import _api
 from verdict.types import new_xid
 

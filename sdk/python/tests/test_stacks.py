@@ -21,10 +21,12 @@ import pymysql
 import sqlalchemy
 import verdict
 from branches import PAY, Account, BranchTest, lose_reply_to_commit
-from databases import IS_MYSQL, new_event, play
 from django.db import connection, connections, models, transaction
 from libraries import all_libraries, engine_for, for_each
-from servers import BINARY, ROOT, wait_for
+from rig import BINARY, ROOT
+from rig.databases import IS_MYSQL
+from rig.waits import wait_for
+from shortcuts import new_event, play
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
 from verdict._guards._procedures import _counts_at_start

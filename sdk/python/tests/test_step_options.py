@@ -13,8 +13,9 @@ from unittest import mock
 
 import payments
 import verdict
-from databases import Sqlite
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import Sqlite
+from rig.waits import wait_for
 from verdict.testing import Node
 from verdict.types import new_xid
 

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import grpc
-from servers import Cluster
+from rig.cluster import Cluster
 from verdict._rpc import _api
 
 PREPARE_SECONDS = 19

@@ -18,8 +18,8 @@ import psycopg
 import pymysql
 import test_branch_table as common
 import verdict
-from databases import IS_MYSQL, MariaDb, Postgres, Sqlite
-from servers import ROOT
+from rig import ROOT
+from rig.databases import IS_MYSQL, MariaDb, Postgres, Sqlite
 from verdict._db._locations import locate, mysql_options
 
 SERVERS = {}

@@ -14,8 +14,8 @@ import sqlalchemy
 import test_branch_table as common
 import verdict
 from branches import Account
-from databases import MariaDb, Postgres
 from libraries import engine_for
+from rig.databases import MariaDb, Postgres
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from verdict._rpc._calls import run, run_async, with_block

@@ -10,8 +10,9 @@ import sys
 import unittest
 from pathlib import Path
 
-from databases import MariaDb, Postgres, Sqlite
-from servers import BINARY, free_ports
+from rig import BINARY
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.ports import free_ports
 from verdict.testing import Node
 
 # PREPARE takes longer than the cluster waits for a hold.
@@ -38,7 +39,7 @@ class Tracers(unittest.TestCase):
 
     def run_under(self, launcher, variables):
         setup = {kind: server.url for kind, server in self.servers.items()}
-        setup |= {"login": self.servers["mariadb"].login, "listen": self.listen, "closed": self.closed}
+        setup |= {"listen": self.listen, "closed": self.closed}
         setup["node"] = self.node.address
         setup["other"] = self.servers["postgres"].url.removesuffix("bank") + "shop"
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("DD_", "OTEL_"))}

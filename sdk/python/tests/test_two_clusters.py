@@ -12,8 +12,9 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from databases import MariaDb, Postgres
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
+from rig.waits import wait_for
 from verdict.testing import Node
 from verdict.types import new_xid
 

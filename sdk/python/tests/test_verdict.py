@@ -15,7 +15,12 @@ from pathlib import Path
 
 import verdict
 from google.protobuf import descriptor_pb2
-from servers import BINARY, ROOT, Cluster, Server, free_ports, start_with_tls, stop, wait_for
+from rig import BINARY, ROOT
+from rig.cluster import Cluster, start_with_tls
+from rig.ports import free_ports
+from rig.processes import stop
+from rig.servers import Server
+from rig.waits import wait_for
 
 
 class Descriptors(unittest.TestCase):

@@ -10,7 +10,8 @@ import unittest
 from unittest import mock
 
 import verdict
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.waits import wait_for
 from verdict.testing import Node
 
 

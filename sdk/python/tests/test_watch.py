@@ -11,7 +11,8 @@ import unittest
 from unittest import mock
 
 import verdict
-from servers import Cluster, free_ports
+from rig.cluster import Cluster
+from rig.ports import free_ports
 
 
 def is_step(event, xid, step):

@@ -14,9 +14,10 @@ import psycopg
 import psycopg_pool
 import verdict
 from branches import PAY
-from databases import MariaDb, Postgres, Sqlite, play
 from libraries import Library, all_libraries, for_each
-from servers import wait_for
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.waits import wait_for
+from shortcuts import play
 from verdict._rpc._calls import with_block
 
 SETUP = json.loads(os.environ["SETUP"])
@@ -48,7 +49,7 @@ def record_opentelemetry():
 
 def running(kind):
     server = object.__new__(kind)
-    server.url, server.login = SETUP[kind.kind], SETUP["login"]
+    server.url = SETUP[kind.kind]
     return server
 
 

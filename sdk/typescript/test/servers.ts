@@ -51,7 +51,7 @@ export async function freePort(): Promise<number> {
 
 const PORT_BLOCK = 16;
 
-/** Test files run side by side. Each reserves blocks of ports, as tests/support/testkit.py describes. */
+/** Test files run side by side. Each reserves blocks of ports, as tests/support/rig/ports.py describes. */
 export async function firstFreePort(count: number): Promise<number> {
   for (let first = 10_096 + (process.pid % 1000) * PORT_BLOCK; first < 32_000; first += PORT_BLOCK) {
     if (!(await reserve(first))) continue;

@@ -10,12 +10,11 @@ import uuid
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import psycopg
-import pymysql
-from databases import MariaDb
 from fixtures import Driver
-from proxy import Proxy
-from servers import BINARY, ROOT, Bank, execute
+from rig import BINARY, ROOT
+from rig.databases import MariaDb, Postgres
+from rig.proxy import Proxy
+from rig.queries import connect, sql
 from verdict.testing import Node
 
 from .programs import AFTERWARDS
@@ -80,8 +79,8 @@ class Servers:
 
         self.mysql = {kind: started(MariaDb(product=kind)) for kind in ("mariadb", "mysql")}
         self.urls = {kind: server.url.removesuffix("shop") for kind, server in self.mysql.items()}
-        self.urls |= {kind: started(Bank()).server.removesuffix("postgres") for kind in ("postgres", "second")}
-        execute(self.urls["postgres"] + "postgres", "CREATE ROLE clerk")
+        self.urls |= {kind: started(Postgres()).server.removesuffix("postgres") for kind in ("postgres", "second")}
+        sql(self.urls["postgres"] + "postgres", "CREATE ROLE clerk")
         resources = {"stream": "stream"}
         # These are never the right resource.
         resources |= {f"{kind}-shop": self.urls[kind] + "shop" for kind in ("postgres", *self.mysql)}
@@ -101,14 +100,11 @@ class Servers:
                 server.sql(table.replace("TABLE ", f"TABLE {name}."))
         own = [*TABLES, RECEIPT, ONLY_POSTGRES.format(port=self.port("second"), name=name)]
         for kind, tables in [("postgres", own), ("second", [RECEIPT, "CREATE TABLE far (run int PRIMARY KEY)"])]:
-            execute(self.urls[kind] + "postgres", f"CREATE DATABASE {name}")
-            execute(self.urls[kind] + name, ";".join(tables))
+            sql(self.urls[kind] + "postgres", f"CREATE DATABASE {name}")
+            sql(self.urls[kind] + name, ";".join(tables))
 
     def connect(self, kind, name):
-        if kind in self.mysql:
-            login = self.mysql[kind].login | {"database": name}
-            return pymysql.connect(**login, autocommit=True, ssl_disabled=True)
-        return psycopg.connect(self.urls[kind] + name, autocommit=True)
+        return connect(self.urls[kind] + name)
 
 
 @dataclass

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 
-from fixtures import start
+from rig.processes import start
 
 OUTER_NAMESPACE = "VERDICT_TEST_OUTER_NETWORK"
 # No interface has this address, so frames for it vanish. A blackhole route would give the sender an error.

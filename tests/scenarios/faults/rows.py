@@ -11,11 +11,11 @@ from functools import partial
 from typing import NamedTuple
 
 import verdict
-from servers import wait_for
+from rig.processes import frozen
+from rig.waits import wait_for
 from test_scenarios import expect
 
 from .network import HUB, cut
-from .site import frozen
 from .work import COMMITTED, PATIENCE, Application, Traffic, Transfer, seconds_until
 
 # JTA has no idempotency keys.

@@ -5,7 +5,6 @@ import http.client
 import itertools
 import os
 import shlex
-import signal
 import subprocess
 import tempfile
 import time
@@ -13,10 +12,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import grpc
-from databases import MariaDb, Postgres
-from fixtures import LIMIT, Book
-from proxy import Proxy
-from servers import BINARY, execute, wait_for
+from fixtures import Book
+from rig import BINARY
+from rig.configs import database_settings, stream_settings, write_config
+from rig.databases import MariaDb, Postgres
+from rig.proxy import Proxy
+from rig.queries import sql
+from rig.waits import LIMIT, wait_for
 from verdict._nodes import spawn_node
 from verdict._rpc import _api
 
@@ -27,15 +29,6 @@ PORT, HTTP_PORT = 7401, 7407
 HANDOVER_TRIAL = 10
 
 
-@contextlib.contextmanager
-def frozen(process):
-    process.send_signal(signal.SIGSTOP)
-    try:
-        yield time.monotonic()
-    finally:
-        process.send_signal(signal.SIGCONT)
-
-
 class Node:
     def __init__(self, stack, folder, number):
         self.number, self.host, self._stack = number, add_host(stack), stack
@@ -44,9 +37,9 @@ class Node:
             folder / f"{number}.{ending}" for ending in ("log", "toml", "sh", "data", "hangs")
         ]
 
-    def configure(self, common, library):
-        own = [f"node = {self.number}", f'data = "{self._data}"', f'http = "{self.host.address}:{HTTP_PORT}"']
-        self._config.write_text("\n".join(own + common))
+    def configure(self, members, settings, library):
+        listener = f'http = "{self.host.address}:{HTTP_PORT}"'
+        write_config(self._config, self.number, members, listener, *settings, data=self._data)
         disk = [f"LD_PRELOAD={library}", f"HANGING_FOLDER={self._data}", f"HANGING_FLAG={self._flag}"]
         self._program.write_text(f'#!/bin/sh\nexec {shlex.join([*self.host.prefix, "env", *disk, str(BINARY)])} "$@"\n')
         self._program.chmod(0o700)
@@ -104,10 +97,9 @@ class Site:
         """By xid. Each gets the statements of all applications before the database does, and may delay them."""
         self.nodes = [Node(stack, folder, number) for number in (1, 2, 3)]
         self.addresses = [node.address for node in self.nodes]
-        common = ['cluster = "failures"', "insecure = true", "form_when_empty = true", "open_metrics = true"]
-        common += [f'nodes.{node.number} = "{node.address}"' for node in self.nodes]
         services = [*sdks, "other"]
-        common += [f'resources.{name}-{kind} = "stream"' for name in services for kind in ("json", "bytes")]
+        settings = ["insecure = true", "form_when_empty = true", "open_metrics = true"]
+        settings += stream_settings(*(f"{name}-{kind}" for name in services for kind in ("json", "bytes")))
         for name, kind in (("bank", Postgres), ("shop", MariaDb)):
             self.databases[name] = kind()
             book = self.books[name] = Book(stack, self.databases[name], 1, HUB.address)
@@ -116,12 +108,12 @@ class Site:
             url = urlsplit(book.url)
             address = f"{HUB.address}:{Proxy(url.port, HUB.address).port}"
             without_tls = "?sslmode=disable" if book.is_postgres else "?ssl-mode=DISABLED"
-            (folder / name).write_text(book.url.replace(f"127.0.0.1:{url.port}", address) + without_tls)
-            common += [f'resources.{name} = "{url.scheme}"', f'databases.{name}.dsn_file = "{name}"']
+            dsn = book.url.replace(f"127.0.0.1:{url.port}", address) + without_tls
+            settings += database_settings(name, dsn, folder)
         for name in services:
-            execute(self.books["bank"].url, f"CREATE DATABASE {name}")
+            sql(self.books["bank"].url, f"CREATE DATABASE {name}")
         for node in self.nodes:
-            node.configure(common, library)
+            node.configure(dict(enumerate(self.addresses, 1)), settings, library)
             node.start()
 
     def _inspect(self, request):

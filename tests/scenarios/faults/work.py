@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pymysql
-from fixtures import LIMIT, Driver
-from servers import wait_for
+from fixtures import Driver
+from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS, expect
 
 from .network import add_host

@@ -1,6 +1,7 @@
 """Three nodes with default settings, two databases under load, and what can happen to them."""
 
 import contextlib
+import functools
 import re
 import subprocess
 import tempfile
@@ -10,20 +11,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import points  # noqa: F401 - finds the programs of MySQL
-import replicated
-import servers
-from fixtures import LIMIT
-from operated import FOUNDERS, Operated
-from servers import BINARY
+from rig import BINARY, replicated, waits
+from rig.cluster import FOUNDERS
+from rig.configs import database_settings
+from rig.operated import Operated
+from rig.waits import LIMIT
 
 from .load import WRITERS, Load
 
 KINDS = {kind.product: kind for kind in (replicated.Postgres, replicated.MariaDb, replicated.Mysql)}
-
-
-def wait_for(what, condition):
-    """Most conditions start a program."""
-    return servers.wait_for(what, condition, LIMIT, pause=0.2)
+# Most conditions start a program.
+wait_for = functools.partial(waits.wait_for, seconds=waits.LIMIT, pause=0.2)
 
 
 def find_confirmations(advice):
@@ -45,9 +43,7 @@ class Events(Operated):
         self.databases = {"bank": self.bank, "shop": self.shop}
         self.files, lines = Path(stack.enter_context(tempfile.TemporaryDirectory())), []
         for name, database in self.databases.items():
-            (self.files / name).write_text(database.url)
-            lines += [f'resources.{name} = "{database.url.split(":")[0]}"']
-            lines += [f'databases.{name}.dsn_file = "{self.files / name}"']
+            lines += database_settings(name, database.url, self.files)
         self.found(*lines)
         self.wait_until_reached()
         self.load = Load(self.stack, list(self.addresses.values()), self.databases)
@@ -153,7 +149,7 @@ class Events(Operated):
 
     def start_missing_nodes(self):
         for node in set(FOUNDERS) - set(self.nodes.processes):
-            self.nodes.start(node, self.folder / f"{node}.toml")
+            self.nodes.start(node)
 
     def fail_over(self, event, copy):
         former, began = self.bank.primary, time.time()
@@ -213,7 +209,7 @@ class Events(Operated):
     def restore_point(self, event, folder, spares):
         if not spares:
             # The manual demands that no node runs during a restore in place.
-            self.lose_all()
+            self.nodes.kill_all()
             for name in event.databases:
                 self.databases[name].recreate_database()
         flags = self.name_servers(spares or {name: self.databases[name].primary for name in event.databases})

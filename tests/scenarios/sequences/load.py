@@ -10,8 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pymysql
 import verdict
-from fixtures import LIMIT
-from servers import wait_for
+from rig.waits import LIMIT, wait_for
 
 WRITERS = 3
 # The SDK refuses a server that is read-only with a ValueError.

@@ -57,9 +57,9 @@ class Node:
 @contextmanager
 def running_node(binary: Path) -> Iterator[Node]:
     """A leader with the default settings."""
-    # Not at the top: the test kit takes the binary's path out of sys.argv.
+    # Not at the top: the rig takes the binary's path out of sys.argv.
     from _nodes import spawn_node  # type: ignore[import-not-found]
-    from testkit import free_ports  # type: ignore[import-not-found]
+    from rig.ports import free_ports  # type: ignore[import-not-found, import-untyped, unused-ignore]
 
     with tempfile.TemporaryDirectory() as name:
         folder, port = Path(name), free_ports(2)[0]

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import psycopg
 import pymysql
-from fixtures import LIMIT
-from proxy import Proxy
-from restartable import Restartable
-from servers import ROOT, wait_for
+
+from . import queries
+from .proxy import Proxy
+from .servers import MYSQL_PROGRAMS, Server
+from .waits import LIMIT, wait_for
 
 TABLE = "CREATE TABLE moved (id varchar(40) PRIMARY KEY)"
 
@@ -28,16 +29,18 @@ class Replicated:
         self.url = self.url_of(self.address)
 
     def start(self, *arguments):
-        self.stack.callback((server := Restartable(*arguments)).stop)
-        return server
+        return self.stack.enter_context(Server(*arguments))
 
     def sql(self, server, *statements):
-        """The rows of the last statement."""
-        with contextlib.closing(self.connect(server, is_admin=True)) as db:
-            cursor = db.cursor()
-            for statement in statements:
-                cursor.execute(statement)
-            return list(cursor.fetchall()) if cursor.description else []
+        """As the administrator."""
+        return queries.sql(server.url, *statements)
+
+    def connect(self, server):
+        """As the application."""
+        return queries.connect(self.url_of(server), autocommit=False)
+
+    def prepared(self):
+        return queries.prepared(self.primary.url)
 
     def rows(self):
         return {row[0] for row in self.sql(self.primary, "SELECT id FROM moved")}
@@ -79,9 +82,6 @@ class Postgres(Replicated):
     def admin_url_of(self, server):
         return self.url_of(server)
 
-    def connect(self, server, is_admin=False):
-        return psycopg.connect(self.url_of(server), autocommit=is_admin)
-
     def start_replica(self):
         replica = self.start("postgres", f"--standby-of={self.primary.url}")
         self.catch_up(replica)
@@ -94,34 +94,17 @@ class Postgres(Replicated):
 
     def wait_for_replica(self, replica):
         """From now on, commits wait for it."""
-        self.sql(
-            self.primary,
-            "ALTER SYSTEM SET synchronous_standby_names = '*'",
-            "SELECT pg_reload_conf()",
-        )
+        self.sql(self.primary, "ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()")
         is_waited_for = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
-        wait_for(
-            "the standby is synchronous",
-            lambda: self.sql(self.primary, is_waited_for),
-            LIMIT,
-        )
+        wait_for("the standby is synchronous", lambda: self.sql(self.primary, is_waited_for), LIMIT)
 
     def cut_off(self, replica):
         self.sql(replica, "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
-        wait_for(
-            "it receives nothing",
-            lambda: not self.sql(replica, "SELECT FROM pg_stat_wal_receiver"),
-            LIMIT,
-        )
+        wait_for("it receives nothing", lambda: not self.sql(replica, "SELECT FROM pg_stat_wal_receiver"), LIMIT)
 
     def promote(self, replica):
         """With the checkpoint that Patroni forces. Other work uses lost numbers again before the nodes look."""
-        self.sql(
-            replica,
-            "SELECT pg_promote()",
-            "CHECKPOINT",
-            *["INSERT INTO other VALUES (1)"] * 100,
-        )
+        self.sql(replica, "SELECT pg_promote()", "CHECKPOINT", *["INSERT INTO other VALUES (1)"] * 100)
 
     def run(self, *program, input=None):
         """Runs a client program of PostgreSQL on the primary, and returns its output."""
@@ -141,9 +124,8 @@ class Postgres(Replicated):
         subprocess.run(command, input=dump, check=True, timeout=LIMIT)
 
     def recreate_database(self):
-        with psycopg.connect(self.url_of(self.primary), dbname="template1", autocommit=True) as db:
-            db.execute("DROP DATABASE postgres (FORCE)")
-            db.execute("CREATE DATABASE postgres")
+        other = queries.url_of(self.primary, "template1")
+        queries.sql(other, "DROP DATABASE postgres (FORCE)", "CREATE DATABASE postgres")
 
     def copy_disk(self):
         """A standby that receives nothing more has the files of a base backup."""
@@ -163,11 +145,8 @@ class Postgres(Replicated):
             self.restart(copy)
         self.lead_to(copy)
 
-    def folder_of(self, server):
-        return Path(self.sql(server, "SHOW data_directory")[0][0])
-
     def switch_over(self, replica):
-        pid_file = self.folder_of(self.primary) / "postmaster.pid"
+        pid_file = self.primary.data / "postmaster.pid"
         # A fast shutdown sends the standby all of the log.
         os.kill(int(pid_file.read_text().split()[0]), signal.SIGINT)
         wait_for("the primary has stopped", lambda: not pid_file.exists(), LIMIT)
@@ -175,14 +154,8 @@ class Postgres(Replicated):
         self.lead_to(replica)
         return self.start_replica()
 
-    def prepared(self):
-        return self.sql(self.primary, "SELECT gid FROM pg_prepared_xacts")
-
     def sessions_in_transactions(self, server):
-        return self.sql(
-            server,
-            "SELECT pid FROM pg_stat_activity WHERE state = 'idle in transaction'",
-        )
+        return self.sql(server, "SELECT pid FROM pg_stat_activity WHERE state = 'idle in transaction'")
 
     def sessions(self, server):
         return self.sql(server, "SELECT pid FROM pg_stat_activity")
@@ -191,11 +164,7 @@ class Postgres(Replicated):
 class MariaDb(Replicated):
     product, numbers = "mariadb", itertools.count(1)
     follow = "CHANGE MASTER TO master_host = '127.0.0.1', master_port = {}, master_user = 'root', {}"
-    position, status, replica = (
-        "master_log_file = '{}', master_log_pos = {}",
-        "SHOW MASTER STATUS",
-        "SLAVE",
-    )
+    position, status, replica = ("master_log_file = '{}', master_log_pos = {}", "SHOW MASTER STATUS", "SLAVE")
     wait = "SELECT MASTER_POS_WAIT('{}', {}, 60)"
     replica_errors = "SHOW SLAVE STATUS"
     settings = ("log-bin=log", "log-slave-updates", "sync-binlog=1")
@@ -207,12 +176,7 @@ class MariaDb(Replicated):
     def start_empty(self):
         server = self.start_server()
         # Unlike root, this user cannot write to a server that is read-only.
-        user = [
-            "CREATE USER app",
-            "GRANT ALL ON bank.* TO app",
-            "GRANT PROCESS ON *.* TO app",
-            *self.grants(),
-        ]
+        user = ["CREATE USER app", "GRANT ALL ON bank.* TO app", "GRANT PROCESS ON *.* TO app", *self.grants()]
         self.sql(server, "CREATE DATABASE bank", *user)
         return server
 
@@ -228,10 +192,6 @@ class MariaDb(Replicated):
 
     def admin_url_of(self, server):
         return f"{server.url}bank"
-
-    def connect(self, server, is_admin=False):
-        login = {"user": "root", "autocommit": True} if is_admin else {"user": "app", "database": "bank"}
-        return pymysql.connect(host="127.0.0.1", port=server.port, ssl_disabled=True, **login)
 
     def rows(self):
         return {row[0] for row in self.sql(self.primary, "SELECT id FROM bank.moved")}
@@ -290,12 +250,7 @@ class MariaDb(Replicated):
         self.sql(replica, f"STOP {self.replica}")
 
     def promote(self, replica):
-        self.sql(
-            replica,
-            f"STOP {self.replica}",
-            f"RESET {self.replica} ALL",
-            "SET GLOBAL read_only = 0",
-        )
+        self.sql(replica, f"STOP {self.replica}", f"RESET {self.replica} ALL", "SET GLOBAL read_only = 0")
 
     def switch_over(self, replica):
         """The former primary becomes the replica, so every second call is a failback."""
@@ -311,9 +266,6 @@ class MariaDb(Replicated):
         self.replicate(former, *position)
         return former
 
-    def prepared(self):
-        return self.sql(self.primary, "XA RECOVER")
-
     def sessions_in_transactions(self, server):
         # The server refreshes this table only after 100 ms without a read.
         time.sleep(0.2)
@@ -326,19 +278,11 @@ class MariaDb(Replicated):
 class Mysql(MariaDb):
     product = "mysql"
     follow = "CHANGE REPLICATION SOURCE TO source_host = '127.0.0.1', source_port = {}, source_user = 'root', {}"
-    position, status, replica = (
-        "source_log_file = '{}', source_log_pos = {}",
-        "SHOW BINARY LOG STATUS",
-        "REPLICA",
-    )
+    position, status, replica = ("source_log_file = '{}', source_log_pos = {}", "SHOW BINARY LOG STATUS", "REPLICA")
     wait = "SELECT SOURCE_POS_WAIT('{}', {}, 60)"
     replica_errors = "SELECT last_error_message FROM performance_schema.replication_applier_status_by_worker"
     settings = ("log-bin=log", "gtid-mode=OFF")
-    client_program, dump_program = (f"{ROOT}/target/servers/mysql/bin/{it}" for it in ("mysql", "mysqldump"))
-
-    def prepared(self):
-        """It would send the names of branches as text, which they are not."""
-        return self.sql(self.primary, "XA RECOVER CONVERT XID")
+    client_program, dump_program = f"{MYSQL_PROGRAMS}/mysql", f"{MYSQL_PROGRAMS}/mysqldump"
 
     def grants(self):
         return [
