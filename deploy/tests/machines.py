@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from common import GIVEN, run
+from rig.tiers import IS_FULL
 
 UNSHARE = ["unshare", "--map-root-user", "--net"]
 BRIDGE = "ip link set lo up && ip link add hub up type bridge && ip address add 192.0.2.254/24 dev hub"
@@ -30,7 +31,7 @@ def enter_own_network():
         return ""
     command = [*UNSHARE, "--mount", "sh", "-c", f"{BRIDGE} && ip link add type veth"]
     trial = subprocess.run(command, capture_output=True, text=True)
-    if trial.returncode and not os.environ.get("VERDICT_TEST_FULL"):
+    if trial.returncode and not IS_FULL:
         return f"no network namespaces: {trial.stderr}"
     os.environ["VERDICT_TEST_OWN_NETWORK"] = "1"
     os.execvp("unshare", [*UNSHARE, sys.executable, *sys.orig_argv[1:]])

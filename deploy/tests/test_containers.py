@@ -16,6 +16,7 @@ import yaml
 from common import GIVEN, run, wait_for
 from machines import Machine, enter_own_network, publish_names
 from rig import ROOT
+from rig.tiers import only_in_full
 
 OBSTACLE = enter_own_network()
 HELM, COMPOSE = (ROOT / "target/servers/containers/bin" / name for name in ("helm", "docker-compose"))
@@ -188,6 +189,7 @@ class Nodes(unittest.TestCase):
             update.wait_until_ready(pods)
         self.assertIn("wallet", pods[3].run("settings", "show", *admin))
 
+    @only_in_full
     def test_a_pod_that_has_lost_its_volume_forms_no_second_cluster(self):
         pod = self.start_alone(Release({}, insecure=True, founders=1))
         pod.stop()
@@ -198,6 +200,7 @@ class Nodes(unittest.TestCase):
         wait_for("the node waits", lambda: "forms no cluster by itself" in pod.path("log").read_text())
         self.assertEqual(later.probe("readiness", pod), 503)
 
+    @only_in_full
     def test_the_chart_grows_from_one_node_and_drops_it(self):
         release = Release({}, insecure=True, founders=1)
         pod = self.add_machine(release.host(1))
@@ -230,6 +233,7 @@ class Nodes(unittest.TestCase):
         shrunk.wait_until_ready(pods)
         self.assertIn("wallet", pods[4].run("settings", "show", "--timeout=60s"))
 
+    @only_in_full
     def test_the_chart_restores_once_despite_an_interruption_and_then_grows(self):
         secrets, admin = self.make_certificates()
 
@@ -266,6 +270,7 @@ class Nodes(unittest.TestCase):
         for resource in ("wallet", "seats"):
             self.assertIn(resource, pods[3].run("settings", "show", *admin))
 
+    @only_in_full
     def test_the_chart_restores_from_its_following_backup(self):
         secrets, admin = self.make_certificates()
         values = {"tlsSecret": "tls", "founders": 1}
@@ -291,6 +296,7 @@ class Nodes(unittest.TestCase):
         shutil.copytree(volume, pod.path(BACKUPS))
         self.assertIn("wallet", self.start_alone(restored, pod).run("settings", "show", *admin))
 
+    @only_in_full
     def test_the_json_api_replies_under_the_names_of_the_services_and_the_pod(self):
         pod = self.start_alone(Release({}, insecure=True, founders=1, httpHosts=["shop.example"]))
         self.assertEqual(pod.get(7480, "/v1/transactions"), 200)
@@ -300,6 +306,7 @@ class Nodes(unittest.TestCase):
         for host in (*hosts, "shop-1", "shop.example"):
             self.assertEqual(pod.get(7480, "/v1/transactions", host), 200, host)
 
+    @only_in_full
     def test_the_compose_file_forms_a_cluster(self):
         services = json.loads(run(COMPOSE, "-f", ROOT / "deploy/compose.yaml", "config", "--format=json"))["services"]
         machines = {self.add_machine(name): service for name, service in services.items()}

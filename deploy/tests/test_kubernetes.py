@@ -11,6 +11,7 @@ import yaml
 from common import run
 from control_plane import ControlPlane
 from rig import ROOT
+from rig.tiers import only_in_full
 
 FOLDER = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory()))
 CHART, RELEASED = ROOT / "deploy/helm", FOLDER / "deploy/helm"
@@ -18,6 +19,7 @@ plane = unittest.enterModuleContext(ControlPlane(FOLDER))
 namespaces = (f"test-{number}" for number in itertools.count())
 
 
+@only_in_full
 def setUpModule():
     # The commit of release 0.1.2, which has chart 0.1.0.
     run("git", "archive", f"--output={FOLDER}/released.tar", "74d4b98", "deploy/helm", cwd=ROOT)

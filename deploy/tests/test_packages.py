@@ -18,6 +18,7 @@ from pathlib import Path
 from common import GIVEN, run
 from rig import ROOT
 from rig.ports import free_ports
+from rig.tiers import only_in_full
 
 PACK = [sys.executable, ROOT / "deploy/package.py"]
 KINDS = ["tar.gz", "deb", "whl"]
@@ -29,6 +30,7 @@ with Node() as node, node.client(deadline=60) as client:
 """
 
 
+@only_in_full
 class Packages(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from common import GIVEN, run
 from rig import ROOT
+from rig.tiers import only_in_full
 
 PYTHON_COMMITS = """
 from verdict.testing import Node
@@ -42,14 +43,13 @@ await node.stop();
 NPM_OPTIONS = ["--no-audit", "--no-fund", "--prefer-offline"]
 LICENCE = (ROOT / "LICENSE").read_text()
 
-IS_FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
-FOLDER = Path(tempfile.mkdtemp(prefix="verdict-sdks-"))
+FOLDER = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="verdict-sdks-")))
 REPOSITORY = FOLDER / "verdict"
 
 
+@only_in_full
 def setUpModule():
     """Copies the tracked files into a new repository. With a shallow checkout, pip starts thousands of processes."""
-    unittest.addModuleCleanup(shutil.rmtree, FOLDER)
     for name in list(os.environ):
         if name.startswith(("VERDICT_", "GIT_")) or name == "PYTHONPATH":
             del os.environ[name]
@@ -109,7 +109,6 @@ class Python(Project):
         self.run_here(*protoc, "--python_out=.", "--grpc_python_out=.")
         self.run_here(python, "-c", "from verdict import Client; from verdict.v1 import verdict_pb2_grpc")
 
-    @unittest.skipUnless(IS_FULL, "the wheel above is built from the sdist")
     def test_the_sdist(self):
         (sdist,) = self.packages.glob("*.tar.gz")
         self.install_and_commit(sdist)
@@ -133,16 +132,11 @@ class TypeScript(Project):
         self.assertEqual(self.run_here("node", "--input-type=module", "-e", NODE_COMMITS, NO_COLOR="1"), "true\n")
 
     def test_the_tarball(self):
-        modules = ROOT / "sdk/typescript/node_modules"
-        if modules.exists() and not IS_FULL:
-            (self.source / "node_modules").symlink_to(modules)
-        else:
-            run("npm", "ci", "--ignore-scripts", *NPM_OPTIONS, cwd=self.source)
+        run("npm", "ci", "--ignore-scripts", *NPM_OPTIONS, cwd=self.source)
         run("npm", "pack", "--pack-destination", self.project, cwd=self.source)
         (tarball,) = self.project.glob("*.tgz")
         self.install_and_commit(tarball)
 
-    @unittest.skipUnless(IS_FULL, "npm builds the package twice")
     def test_a_git_url(self):
         if [int(part) for part in run("npm", "--version").split(".")[:2]] < [11, 16]:
             self.skipTest("npm before 11.16 ignores allowScripts, and builds better-sqlite3")

@@ -46,22 +46,23 @@ def contents(url):
 
 
 class Points(Operated):
+    products = ("postgres", "mariadb", "mysql")
+
     @classmethod
     def setUpClass(cls):
         def start_all(*settings):
-            started = {"postgres": Server("postgres")} | {it: Server(it, *settings) for it in ("mariadb", "mysql")}
-            return {product: cls.enterClassContext(server) for product, server in started.items()}
+            return {it: cls.enterClassContext(Server(it, *settings * (it != "postgres"))) for it in cls.products}
 
         cls.servers = start_all("log-bin=log", "sync-binlog=1", "server-id=7", "max-binlog-size=200000")
         cls.spares = start_all("log-bin=log", "sync-binlog=1", "server-id=8")
-        # It refuses a replay that brings GTIDs out of order.
-        sql(
-            cls.spares["mariadb"].url,
-            "SET GLOBAL gtid_strict_mode = 1, SESSION gtid_seq_no = 1 << 40",
-            "CREATE USER late",
-        )
-        for product, more in (("mariadb", "BINLOG MONITOR"), ("mysql", "REPLICATION CLIENT, XA_RECOVER_ADMIN")):
-            user = [f"CREATE USER app IDENTIFIED BY '{PASSWORD}'", f"GRANT PROCESS, {more} ON *.* TO app"]
+        if "mariadb" in cls.products:
+            # It refuses a replay that brings GTIDs out of order.
+            strict = "SET GLOBAL gtid_strict_mode = 1, SESSION gtid_seq_no = 1 << 40"
+            sql(cls.spares["mariadb"].url, strict, "CREATE USER late")
+        privileges = {"mariadb": "BINLOG MONITOR", "mysql": "REPLICATION CLIENT, XA_RECOVER_ADMIN"}
+        for product in privileges.keys() & cls.products:
+            user = [f"CREATE USER app IDENTIFIED BY '{PASSWORD}'"]
+            user += [f"GRANT PROCESS, {privileges[product]} ON *.* TO app"]
             sql(cls.servers[product].url, *user, *(f"GRANT ALL ON {name}.* TO app" for name in PRODUCTS))
 
     def begin(self, *names):

@@ -28,10 +28,11 @@ from rig.processes import start
 from rig.proxy import Proxy
 from rig.queries import prepared, sql
 from rig.servers import Server
+from rig.tiers import only_in_full
 from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
-LOCK_SECONDS = 60 if os.environ.get("VERDICT_TEST_FULL") else 12
+LOCK_SECONDS = 60
 CONNECTIONS, WRITERS = 8, 4
 BALANCER = "127.0.0.2:7400"
 TABLE = "CREATE TABLE moved (id varchar(40))"
@@ -39,6 +40,7 @@ AGENTS = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE USER = 'agen
 COMMITS = "SELECT INFO FROM information_schema.PROCESSLIST WHERE INFO LIKE 'XA COMMIT%'"
 
 
+@only_in_full
 class BadDay(Operated):
     def setUp(self):
         self.start_databases()

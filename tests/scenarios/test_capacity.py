@@ -20,6 +20,7 @@ import verdict
 from faults.network import enter_own_network
 from rig.cluster import Nodes
 from rig.processes import fake_clock, remove_clock_files
+from rig.tiers import IS_FULL, only_in_full
 from rig.waits import LIMIT, wait_for
 
 MIB = 1 << 20
@@ -116,6 +117,7 @@ class Capacity(unittest.TestCase):
             self.nodes.start(node)
         self.assert_kept(commits)
 
+    @only_in_full
     def test_the_history_resumes_after_a_full_disk_and_reports_no_absence_meanwhile(self):
         def abort_saga(key):
             saga = self.client.saga(key)
@@ -155,6 +157,7 @@ class Capacity(unittest.TestCase):
         self.assertEqual([look_up(key) for key in ("before", "meanwhile", "after", "never")], [200, 200, 200, 404])
         self.assertNotIn("history", self.problems())
 
+    @only_in_full
     def test_doctor_warns_hours_before(self):
         def set_clock(seconds):
             (self.folder / "next").write_text(f"+{seconds}")
@@ -185,5 +188,5 @@ class Capacity(unittest.TestCase):
 if __name__ == "__main__":
     if reason := enter_own_network("--mount"):
         print(f"skipped: {reason}")
-        sys.exit(bool(os.environ.get("VERDICT_TEST_FULL")))
+        sys.exit(IS_FULL)
     unittest.main()

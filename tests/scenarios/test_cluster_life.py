@@ -17,6 +17,7 @@ from application import SDKS, Application, outcome
 from rig.cluster import Nodes
 from rig.configs import stream_settings
 from rig.databases import Postgres
+from rig.tiers import only_in_full
 from rig.waits import LIMIT, wait_for
 from verdict._rpc import _api
 from verdict._rpc._calls import run
@@ -26,6 +27,7 @@ RESOURCES = {sdk: [f"{sdk}-seats", f"{sdk}-wallet"] for sdk in SDKS}
 PREPARED, COMMITTED, ROLLED_BACK = 0, 3, 4
 
 
+@only_in_full
 def setUpModule():
     ClusterLife.postgres = Postgres()
     unittest.addModuleCleanup(ClusterLife.postgres.stop)

@@ -15,6 +15,7 @@ from rig.processes import start
 from rig.tiers import only_in_full
 
 
+@only_in_full
 class Restores(Failovers):
     def test_copies_that_have_the_same_identity_are_noticed(self):
         self.begin()
@@ -71,7 +72,6 @@ class Restores(Failovers):
         self.confirm()
         self.assertEqual(len(self.ask("resource", "losses", "--all")["transactions"]), 9)
 
-    @only_in_full
     def test_a_synchronous_failover_needs_nobody(self):
         self.begin()
         replica = self.bank.start_replica()
@@ -81,7 +81,6 @@ class Restores(Failovers):
             self.fail_over(replica)
         self.assertEqual(self.bank.rows(), keys)
 
-    @only_in_full
     def test_a_branch_of_an_expired_transaction_ends_as_the_history_says(self):
         timeouts = 'timeouts = { vote = "3s", max_vote = "3s", transaction = "4s", grace = "4s" }'
         self.begin('retention = { outcomes = "3s", lifetime = "4s" }', timeouts)

@@ -8,7 +8,6 @@ import collections
 import contextlib
 import dataclasses
 import json
-import os
 import shutil
 import signal
 import sys
@@ -22,8 +21,8 @@ from pathlib import Path
 from differential import compare, programs
 from differential.lanes import BUGS, DRIVERS, Lane, Servers
 from rig import ROOT
+from rig.tiers import IS_FULL
 
-IS_FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
 FULL_COUNT = 2000
 COUNT = FULL_COUNT if IS_FULL else 10
 LANES = ["lane1", "lane2"]

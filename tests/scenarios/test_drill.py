@@ -16,11 +16,13 @@ from rig.configs import database_settings, stream_settings
 from rig.databases import MariaDb, Postgres, Sqlite
 from rig.operated import Operated
 from rig.processes import start
+from rig.tiers import only_in_full
 from rig.waits import LIMIT, wait_for
 
 COMPLETE = "1=debit:done,2=credit:done,3=mail:committed"
 
 
+@only_in_full
 class Drill(Operated):
     def setUp(self):
         self.books, self.stuck = {"debit": Postgres(), "credit": MariaDb(), "mail": Sqlite()}, set()

@@ -13,12 +13,13 @@ import pymysql
 import verdict
 from failovers import Failovers, wait_for
 from rig import replicated
-from rig.tiers import IS_FULL, only_in_full
+from rig.tiers import only_in_full
 from rig.waits import LIMIT
 
 WRITERS = 4
 
 
+@only_in_full
 class UnderLoad(Failovers):
     def setUp(self):
         self.begin()
@@ -73,7 +74,7 @@ class UnderLoad(Failovers):
 
     def test_switchovers_need_nobody_and_failovers_list_each_half_transfer(self):
         replica = self.bank.start_replica()
-        for _ in range(10 if IS_FULL else 2):
+        for _ in range(10):
             self.proceed()
             with self.needing_nobody():
                 replica = self.bank.switch_over(replica)
@@ -81,7 +82,7 @@ class UnderLoad(Failovers):
         self.assertEqual(self.audit(), set())
         wait_for("doctor is content", lambda: "no problems found" in self.doctor())
 
-        for number in range(10 if IS_FULL else 1):
+        for number in range(10):
             replica = self.bank.start_replica() if number else replica
             self.proceed()
             self.bank.catch_up(replica)
@@ -118,7 +119,6 @@ class MariaDbUnderLoad(UnderLoad):
     kind = replicated.MariaDb
 
 
-@only_in_full
 class MysqlUnderLoad(UnderLoad):
     kind = replicated.Mysql
 

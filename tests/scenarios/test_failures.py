@@ -4,7 +4,6 @@ Usage: python test_failures.py PATH_OF_THE_VERDICT_BINARY
 """
 
 import contextlib
-import os
 import sys
 import unittest
 
@@ -12,9 +11,9 @@ from faults.network import enter_own_network
 from faults.rows import FULL_RATE, ROWS
 from faults.site import Site
 from faults.work import PATIENCE
+from rig.tiers import IS_FULL
 from test_scenarios import DRIVERS
 
-IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
 OF_NODES = ["half-one", "disk-busy", "half-apps", "disk-follower", "half-databases"]
 # Outside of a full run, each of these rows has one driver.
 OF_SDKS = [("app-killed", "python"), ("app-frozen", "typescript"), ("leader-cut", "java"), ("app-killed-key", "go")]

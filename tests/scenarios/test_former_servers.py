@@ -13,8 +13,10 @@ from failovers import Failovers, wait_for
 from fixtures import Driver
 from rig import replicated
 from rig.cluster import FOUNDERS
-from rig.tiers import only_in_full
+from rig.tiers import IS_FULL, only_in_full
 from test_scenarios import DRIVERS, expect
+
+SDKS = list(DRIVERS) if IS_FULL else ["rust"]
 
 
 class FormerServer(Failovers):
@@ -28,7 +30,7 @@ class FormerServer(Failovers):
 
     def test_each_sdk_has_its_lost_commit_listed_and_its_next_one_refused(self):
         self.begin()
-        drivers = {name: Driver(self.stack, DRIVERS[name], list(self.addresses.values())) for name in DRIVERS}
+        drivers = {name: Driver(self.stack, DRIVERS[name], list(self.addresses.values())) for name in SDKS}
 
         def commit_each():
             xids = set()
@@ -90,6 +92,7 @@ class FormerServer(Failovers):
         """Returns the arguments."""
         return ["point", "dump", "bank", "shop", "--config=1.toml", f"--to={self.files / str(uuid.uuid4())}", *flags]
 
+    @only_in_full
     def test_a_new_connection_commits_at_once_after_the_address_has_moved(self):
         self.begin()
         self.transfer()
@@ -103,6 +106,7 @@ class FormerServer(Failovers):
         self.confirm()
         self.ask(*self.dump())
 
+    @only_in_full
     def test_a_former_primary_that_is_listed_first_is_skipped(self):
         self.begin()
         former, replica = self.bank.primary, self.take_backup()

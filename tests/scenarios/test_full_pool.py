@@ -20,6 +20,7 @@ from rig.databases import Postgres
 from rig.proxy import Proxy
 from rig.queries import sql
 from rig.servers import start_pgbouncer
+from rig.tiers import exit_unless_full
 from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
@@ -142,5 +143,6 @@ def main(names):
 
 
 if __name__ == "__main__":
+    exit_unless_full()
     # The rig has taken the path of the binary.
     main(sys.argv[1:] or list(DRIVERS))

@@ -13,10 +13,12 @@ import unittest
 from failovers import Failovers, wait_for
 from rig import BINARY, replicated
 from rig.proxy import Proxy
+from rig.tiers import only_in_full
 
 MARKER = "SELECT at_ms FROM verdict_cluster.marker"
 
 
+@only_in_full
 class Marked(Failovers):
     def sql(self, *statements):
         return self.bank.sql(self.bank.primary, *statements)

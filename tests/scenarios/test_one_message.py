@@ -15,6 +15,7 @@ from fixtures import Book, Cluster, Driver
 from rig.databases import MariaDb, Postgres
 from rig.proxy import Proxy
 from rig.queries import sql
+from rig.tiers import exit_unless_full
 from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
@@ -170,5 +171,6 @@ def main(names):
 
 
 if __name__ == "__main__":
+    exit_unless_full()
     # The rig has taken the path of the binary.
     main(sys.argv[1:] or NAMES)

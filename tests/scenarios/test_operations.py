@@ -13,9 +13,11 @@ from rig import BINARY
 from rig.cluster import FOUNDERS
 from rig.operated import Operated
 from rig.processes import start
+from rig.tiers import only_in_full
 from rig.waits import LIMIT, wait_for
 
 
+@only_in_full
 class Operations(Operated):
     def setUp(self):
         self.found()

@@ -9,11 +9,12 @@ import sys
 import unittest
 
 from rig import BINARY, ROOT
+from rig.tiers import only_in_full
 
 MYSQL = {"VERDICT_TEST_NEWEST_SERVERS": "1"}
 
 
-@unittest.skipUnless(os.environ.get("VERDICT_TEST_FULL") == "1", "part of the full run")
+@only_in_full
 class OracleMysql(unittest.TestCase):
     def test_python(self):
         for name in ("stores", "stacks", "events", "connections", "asyncmy", "table_sessions"):

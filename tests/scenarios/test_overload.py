@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 from application import Application, outcome
 from error_details import trailers
+from rig.tiers import only_in_full
 from rig.waits import LIMIT, wait_for
 from verdict._rpc import _api
 
@@ -47,6 +48,7 @@ class Leader:
         return grpc.unary_unary_rpc_method_handler(answer, request.FromString, reply.SerializeToString)
 
 
+@only_in_full
 class Blocking(unittest.TestCase):
     sdk = "blocking"
 

@@ -30,6 +30,9 @@ WITH_BINARY_LOGS = ("shop", "depot", "stock")
 
 
 class Points(points.Points):
+    # In the first tier, test_replays.py takes a dump of MySQL.
+    products = points.Points.products if IS_FULL else ("postgres", "mariadb")
+
     def restart_leader(self):
         self.nodes.kill(leader := self.ask("cluster", "status", codes=(0, 1))["leader"] or 1)
         self.nodes.start(leader)
@@ -82,7 +85,7 @@ class Points(points.Points):
         self.assertEqual(listed(), expected)
 
     def test_dumps_agree_under_load_while_leaders_die(self):
-        self.begin("bank", "shop", "stock")
+        self.begin("bank", "shop", *["stock"] * IS_FULL)
         taken = []
         with self.load():
             for number in range(100 if IS_FULL else 3):
@@ -120,10 +123,11 @@ class Points(points.Points):
         self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
         self.assert_agree(copies)
 
+    @only_in_full
     def test_recoveries_to_a_point_agree_and_the_cluster_goes_on_with_them(self):
         self.begin(*PRODUCTS)
         cluster = self.take("create")[1]["cluster"]
-        for _ in range(10 if IS_FULL else 1):
+        for _ in range(10):
             backup = self.start_base_backup()
             with self.load(cluster):
                 base, _ = self.take("dump")
@@ -147,10 +151,11 @@ class Points(points.Points):
         self.confirm_as_advised(*PRODUCTS)
         self.assertEqual(kept | {self.write()}, self.assert_agree(copies))
 
+    @only_in_full
     def test_replays_of_the_binary_log_to_its_end_lose_nothing(self):
         self.begin("bank", *WITH_BINARY_LOGS)
         with self.load(self.take("create")[1]["cluster"]):
-            folders = [self.take("dump")[0] for _ in range(10 if IS_FULL else 1)]
+            folders = [self.take("dump")[0] for _ in range(10)]
             self.proceed()
         for name in WITH_BINARY_LOGS:
             sql(self.urls[name], "INSERT INTO note VALUES ('é\r\nXA ROLLBACK X''61'',X'''',1\n# at 4\n')")
@@ -163,6 +168,7 @@ class Points(points.Points):
             for name, url in copies.items():
                 self.assertTrue(contents(url) == contents(self.urls[name]), name)
 
+    @only_in_full
     def test_production_goes_on_with_dumps_and_lists_what_a_database_outside_the_point_has_kept(self):
         self.begin("bank", "books", "shop")
         folder, arguments = self.arguments("dump", "bank", "shop")
@@ -176,6 +182,7 @@ class Points(points.Points):
         self.write("bank", "shop")
         self.assertEqual(len(self.assert_agree(copies)), 2)
 
+    @only_in_full
     def test_a_copy_beside_its_original_leaves_that_alone(self):
         self.begin("shop", "stock")
         trigger = "CREATE TRIGGER counts AFTER INSERT ON note FOR EACH ROW\nINSERT INTO {}`moved` VALUES (NEW.id)"
@@ -195,6 +202,7 @@ class Points(points.Points):
             self.assertEqual(contents(copy[name]), contents(original))
             sql(original, "DROP DATABASE beside")
 
+    @only_in_full
     def test_a_point_that_misses_the_archive_fails(self):
         archive = Path(self.enterContext(tempfile.TemporaryDirectory()))
         archive.chmod(0o777)
@@ -210,6 +218,7 @@ class Points(points.Points):
         self.assertFalse(folder.exists())
         self.assertEqual(sum("log positions" in record["action"] for record in self.ask("audit")), 1)
 
+    @only_in_full
     def test_no_dump_is_taken_or_loaded_through_a_pooler(self):
         self.begin("bank")
         (self.files / "pooled").write_text(start_pgbouncer(self.stack, self.urls["bank"]))
@@ -217,6 +226,7 @@ class Points(points.Points):
         copy = self.create_databases(self.spares, ["bank"])["bank"]
         self.assert_not_restored("through a pooler", self.take("dump")[0], {"bank": start_pgbouncer(self.stack, copy)})
 
+    @only_in_full
     def test_commits_do_not_wait_while_mariadb_reads_its_binary_log(self):
         """The program reports its snapshot only after that, and here only after a commit."""
         self.servers = self.servers | {"mariadb": self.enterContext(Server("mariadb", "log-bin=log", "sync-binlog=1"))}
@@ -264,6 +274,7 @@ class Points(points.Points):
         self.restore_point(folder, copies | shop, "--replayed=shop")
         self.assert_agree(copies | shop)
 
+    @only_in_full
     def test_a_report_reads_snapshots_that_agree(self):
         self.begin("bank", "books")
         query = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '${}'; SELECT count(*) FROM moved"
@@ -275,6 +286,7 @@ class Points(points.Points):
         bank, books = map(int, done.stdout.split())
         self.assertTrue(0 < bank == books < len(moved(self.urls["books"])), done)
 
+    @only_in_full
     def test_options_sagas_the_audit_and_the_metrics(self):
         self.begin("bank", "books", "shop")
         sql(self.urls["shop"], "CREATE PROCEDURE answer() SQL SECURITY INVOKER SELECT 42")
@@ -304,6 +316,7 @@ class Points(points.Points):
         self.assertEqual(self.take("create")[1]["open_sagas"], [{"xid": str(xid), "key": "order 7"}])
         wait_for("the metric has the point", lambda: age("point") < 600)
 
+    @only_in_full
     def test_mistakes_are_reported_before_any_pause(self):
         self.begin("bank", "shop", "stock")
         sql(self.urls["bank"], "CREATE USER weak")
@@ -342,6 +355,7 @@ class Points(points.Points):
     def count_pauses(self):
         return sum(self.nodes.log(node).count("paused the commits") for node in self.nodes.processes)
 
+    @only_in_full
     def test_a_run_that_fails_or_dies_leaves_no_backup_and_no_pause(self):
         self.begin("bank", "shop")
         self.assert_refused(
@@ -358,6 +372,7 @@ class Points(points.Points):
             self.assertEqual(list(self.files.glob(f"points/{left}")), [])
         self.assertEqual(list(self.files.rglob("manifest.json")), [])
 
+    @only_in_full
     def test_a_transaction_that_prevents_the_point_is_named(self):
         """Its commit waits for a synchronous standby that is not there."""
         self.begin("bank", "shop")

@@ -16,7 +16,7 @@ import points
 from points import PRODUCTS, contents, wait_for
 from rig.queries import connect, prepared, sql
 from rig.servers import MYSQL_PROGRAMS
-from rig.tiers import IS_FULL
+from rig.tiers import IS_FULL, only_in_full
 
 # With it, the command finds no mark in the dump, and knows only that the snapshot followed the program's start.
 WIDE_OVERLAP = "--option=stock=--hex-blob"
@@ -57,6 +57,8 @@ def move_items(url, writer, stopped):
 
 
 class Replays(points.Points):
+    products = ("mariadb", "mysql") if IS_FULL else ("mysql",)
+
     def replay(self, folder, name, *flags):
         """Returns the copy."""
         copy = self.create_databases(self.spares, [name])
@@ -73,6 +75,7 @@ class Replays(points.Points):
         client = f"{MYSQL_PROGRAMS}/mysql --no-defaults -uroot -h127.0.0.1 -P{self.servers['mysql'].port} stock"
         return self.wrap("stock", "mysqldump", f'MYSQL_PWD= {client} -e "{statements}"', MYSQL_PROGRAMS)
 
+    @only_in_full
     def test_cascades_and_moving_unique_values_amid_local_transactions(self):
         self.begin("stock")
         url, stopped = self.urls["stock"], threading.Event()
@@ -80,7 +83,7 @@ class Replays(points.Points):
         with ThreadPoolExecutor() as pool:
             writers = [pool.submit(move_items, url, writer, stopped) for writer in range(WRITERS)]
             try:
-                flags = [[], [WIDE_OVERLAP]] * (10 if IS_FULL else 2)
+                flags = [[], [WIDE_OVERLAP]] * 10
                 folders = [self.take("dump", *each)[0] for each in flags]
             finally:
                 stopped.set()
@@ -110,6 +113,7 @@ class Replays(points.Points):
         (folder / "manifest.json").write_text(json.dumps(manifest))
         self.assertEqual(rows(self.replay(folder, "stock"), "orders", "item"), rows(url, "orders", "item"))
 
+    @only_in_full
     def test_a_change_that_cannot_be_repeated_is_refused_only_if_it_is_near_the_snapshot(self):
         self.begin("stock")
         url = self.urls["stock"]
@@ -127,6 +131,7 @@ class Replays(points.Points):
                 copy = self.replay(self.take("dump", wrapped)[0], "stock")
                 self.assertEqual(rows(copy, "keyless", "list", "counter"), rows(url, "keyless", "list", "counter"))
 
+    @only_in_full
     def test_a_commit_that_mariadb_shows_late_takes_effect_once(self):
         self.begin("shop")
         folder, manifest = self.take("dump")
@@ -139,6 +144,7 @@ class Replays(points.Points):
         (folder / "manifest.json").write_text(json.dumps(manifest))
         self.assertEqual(contents(self.replay(folder, "shop")), contents(self.urls["shop"]))
 
+    @only_in_full
     def test_branches_in_a_table_without_a_key_do_not_block_each_other(self):
         self.begin("shop", "stock")
         for url in self.urls.values():
@@ -163,6 +169,7 @@ class Replays(points.Points):
         named = re.compile(rb"shop: tables without a primary key.*keyless")
         wait_for("doctor names the table", lambda: named.search(self.command("doctor").stdout))
 
+    @only_in_full
     def test_a_replay_finds_an_old_branch_and_names_what_it_lacks(self):
         self.begin("shop")
         admin = self.servers[PRODUCTS["shop"]].url

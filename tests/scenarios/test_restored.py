@@ -19,6 +19,7 @@ from rig.databases import Postgres
 from rig.operated import Operated
 from rig.ports import free_ports
 from rig.queries import sql
+from rig.tiers import only_in_full
 from rig.waits import LIMIT, wait_for
 from test_scenarios import DRIVERS
 
@@ -35,6 +36,7 @@ class Payments(http.server.BaseHTTPRequestHandler):
         pass
 
 
+@only_in_full
 class Restored(Operated):
     def test_each_sdk_lists_its_records_and_starts_new_work(self):
         self.addCleanup((postgres := Postgres()).stop)

@@ -6,7 +6,6 @@ Usage: python test_scenarios.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
 import contextlib
 import itertools
 import json
-import os
 import re
 import signal
 import sys
@@ -20,6 +19,7 @@ from pathlib import Path
 
 from fixtures import Driver, Servers
 from rig import BINARY
+from rig.tiers import IS_FULL
 from rig.waits import LIMIT
 
 HERE = Path(__file__).resolve().parent
@@ -199,5 +199,5 @@ def main(names):
 
 if __name__ == "__main__":
     # The rig has taken the path of the binary.
-    usual = list(COMMANDS) if os.environ.get("VERDICT_TEST_FULL") == "1" else [*DRIVERS, "node_nestjs"]
+    usual = list(COMMANDS) if IS_FULL else [*DRIVERS, "node_nestjs"]
     sys.exit(main(sys.argv[1:] or usual))

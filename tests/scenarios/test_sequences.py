@@ -14,13 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from rig import BINARY
+from rig.tiers import IS_FULL
 from sequences import plan
 from sequences.audit import MARGIN, Audit, list_keys
 from sequences.events import Events
 
 SEED = os.environ.get("VERDICT_TEST_SEED")
 FIXED_SEEDS = (351, 409, 819, 1595, 1809, 1934, 2766, 2938)
-SEEDS = sorted({*FIXED_SEEDS, *range(100)}) if os.environ.get("VERDICT_TEST_FULL") else FIXED_SEEDS
+SEEDS = sorted({*FIXED_SEEDS, *range(100)}) if IS_FULL else FIXED_SEEDS
 REPAIR = Path(__file__).with_name("sequences") / "repair.sh"
 # In seconds. The leader needs a few to notice an event, and a busy machine adds to them.
 PATIENCE = 30

@@ -24,10 +24,11 @@ from rig import BINARY
 from rig.cluster import Cluster
 from rig.databases import MariaDb, Postgres
 from rig.processes import start
+from rig.tiers import IS_FULL
 from rig.waits import LIMIT, wait_for
 from sqlalchemy import orm, text
 
-SECONDS, KILLS = (300, 19) if os.environ.get("VERDICT_TEST_FULL") == "1" else (15, 2)
+SECONDS, KILLS = (300, 19) if IS_FULL else (15, 2)
 CLIENTS, ACCOUNTS, OPENING_BALANCE = 16, 10, 1_000_000
 # The accounts of the other tests.
 TIMED_OUT, CANCELLED, CYCLE = range(ACCOUNTS, ACCOUNTS + 3)

@@ -14,13 +14,14 @@ import uuid
 import verdict
 from faults.network import closed_port, cut, enter_own_network, narrow
 from faults.site import PORT, Site
+from rig.tiers import IS_FULL, only_in_full
 from rig.waits import LIMIT, wait_for
 
-IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
 # No participant attaches there, so its sagas stay open.
 ABSENT = "other-bytes"
 
 
+@only_in_full
 class SickNodes(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
@@ -121,7 +122,6 @@ class SickNodes(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    if reason := enter_own_network():
-        print(reason if IS_FULL else f"skipped: {reason}")
-        sys.exit(IS_FULL)
+    if IS_FULL and (reason := enter_own_network()):
+        sys.exit(reason)
     unittest.main()

@@ -19,6 +19,7 @@ from leader import PATIENCE, Leader, request, stamped
 from rig import BINARY
 from rig.databases import Postgres
 from rig.ports import free_ports
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from verdict.testing import Node
 
@@ -26,6 +27,7 @@ DRIVERS = Path(__file__).with_name("drivers")
 KINDS = ["prepare", "commit", "rollback", "commit_one_phase"]
 
 
+@only_in_full
 def setUpModule():
     Blocking.postgres = Postgres()
     unittest.addModuleCleanup(Blocking.postgres.stop)
@@ -183,7 +185,7 @@ class Blocking(unittest.TestCase):
             self.wait_for_runs(payload, 1)
         threads = self.count_threads()
         # A node sends the first repeat after 2 s.
-        time.sleep(35 if os.environ.get("VERDICT_TEST_FULL") == "1" else 3)
+        time.sleep(35)
         self.assertEqual((self.count_lock_waits(), self.runs("slow-vote")), (0, 1))
         self.assertLess(self.count_threads(), threads + 5)
         with client.atomic() as other:

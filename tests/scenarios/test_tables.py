@@ -15,6 +15,7 @@ import verdict
 from rig import BINARY
 from rig.cluster import Nodes
 from rig.processes import fake_clock, remove_clock_files
+from rig.tiers import only_in_full
 from rig.waits import LIMIT, wait_for
 
 NODES = (1, 2, 3)
@@ -35,6 +36,7 @@ def replace(path, data):
     new.replace(path)
 
 
+@only_in_full
 class Tables(unittest.TestCase):
     """Filling a table takes long, so the tests share a cluster, and run in their order."""
 

@@ -1,4 +1,4 @@
-"""What the scenarios share. Importing it starts the databases and the cluster."""
+"""What the scenarios share. The first class that runs starts the databases and the cluster."""
 
 import atexit
 import contextlib
@@ -40,6 +40,10 @@ def for_each_service(scenario):
 
 
 class Case(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        shop.open()
+
     def assert_committed(self, reply, tag, lines):
         """`lines` has the count for each program. They must be visible without a wait."""
         self.assertEqual(reply.end, "committed", reply)

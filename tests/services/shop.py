@@ -131,7 +131,13 @@ class Shop:
     """The first callers use `orders`. The services use one of `stocks`."""
 
     def __init__(self, stack):
-        self._stack, self._programs, self._lock = stack, {}, threading.Lock()
+        self._stack, self._programs, self._lock, self.cluster = stack, {}, threading.Lock(), None
+
+    def open(self):
+        """Starts the databases and the cluster, unless they run."""
+        if self.cluster:
+            return self
+        stack = self._stack
         self._logs = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         settings = "max_prepared_transactions=1000", "max_connections=300"
         postgres = stack.enter_context(Server("postgres", *settings, "--database=orders", "--database=postgresql"))
@@ -142,6 +148,7 @@ class Shop:
             self.stocks.append(Database(resource, server.url))
         self.databases = [self.orders, *self.stocks]
         self.cluster = stack.enter_context(Cluster({each.resource: each.url for each in self.databases}))
+        return self
 
     def start(self, language, database):
         """A program for one scenario, which may kill it."""

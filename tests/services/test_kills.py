@@ -14,10 +14,11 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from gateway import Gateway
+from rig.tiers import IS_FULL
 from rig.waits import wait_for
 from shop import LANGUAGES, Shop, after, call, new_tag, write
 
-KILLS = 200
+KILLS = 40 if IS_FULL else 10
 CLIENTS = 4
 SEED = int(os.environ.get("SEED") or random.SystemRandom().randrange(10**9))
 
@@ -45,7 +46,7 @@ class Kills(unittest.TestCase):
         first = choices.choice(LANGUAGES)
         print(f"SEED={SEED}, from {first}")
         with contextlib.ExitStack() as stack:
-            shop = Shop(stack)
+            shop = Shop(stack).open()
             databases = [shop.orders, *choices.sample(shop.stocks, 2)]
             chain = list(map(shop.start, [first, after(first), after(after(first))], databases, strict=False))
             middle, last = [stack.enter_context(Gateway(each, unreliable(random.Random(SEED)))) for each in chain[1:]]

@@ -13,12 +13,14 @@ from pathlib import Path
 from gateway import Gateway
 from rig.cluster import Cluster
 from rig.replicated import MariaDb
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from shop import LANGUAGES, Database, Program, call, new_tag, write
 
 CHECKSUM = "CHECKSUM TABLE bank.line, bank.stock, bank.verdict_branches"
 
 
+@only_in_full
 class Released(unittest.TestCase):
     def test_a_replica_a_replay_and_a_crash_have_the_same_rows(self):
         stack = self.enterContext(contextlib.ExitStack())

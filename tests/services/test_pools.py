@@ -4,20 +4,18 @@ Usage: python test_pools.py PATH_OF_THE_VERDICT_BINARY [TEST ...]
 """
 
 import functools
-import os
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-from cases import Case, for_each_caller, for_each_service, shop
+from cases import Case, for_each_service, shop
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from shop import LANGUAGES, after, call, new_tag, take, write
 
-# MariaDB and MySQL take minutes.
-for_each_pool = for_each_service if "VERDICT_TEST_FULL" in os.environ else for_each_caller
 
-
+@only_in_full
 class Pools(Case):
-    @for_each_pool
+    @for_each_service
     def test_fifty_orders_of_eleven_calls_share_ten_connections(self, caller, service, tag):
         with ThreadPoolExecutor(50) as pool:
             order = functools.partial(caller.begin, *[call(service.http, write(tag))] * 11, attempts=10)

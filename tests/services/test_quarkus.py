@@ -25,7 +25,7 @@ if IS_FULL:
     from test_callers import Callers, Languages  # noqa: F401
     from test_services import Services  # noqa: F401
 
-orders, stock, mariadb, mysql = shop.databases
+orders, stock, mariadb, mysql = shop.open().databases
 
 
 def jdbc_url(database, port=None):

@@ -52,7 +52,7 @@ def main():
     print("| language | the service's database | local transaction | bare call | transaction with the call | ratio |")
     print("|---|---|--:|--:|--:|--:|")
     with contextlib.ExitStack() as stack:
-        shop = Shop(stack)
+        shop = Shop(stack).open()
         for language in LANGUAGES:
             for product, stock in zip(("PostgreSQL", "MariaDB"), shop.stocks, strict=False):
                 times = measure(shop.program(language, shop.orders), shop.program(language, stock))

@@ -20,6 +20,7 @@ from urllib.parse import urljoin
 
 from rig import BINARY, ROOT
 from rig.ports import free_ports, is_listening
+from rig.tiers import only_in_full
 from tutorial import Commands, File, Visit, is_shown, read_steps
 
 PAGES = ROOT / "docs/start"
@@ -27,7 +28,7 @@ PAGES = ROOT / "docs/start"
 PORTS = [*range(7401, 7410), 7481, 7482, 7483, 5440, 8080, 8101]
 # What the builds of the SDKs read.
 SDK_SOURCES = ["sdk/python", "sdk/java", "proto/proto", "client/participant/src"]
-SECONDS_FOR_A_PAGE = 1200 if "Tutorials.test_rust" in sys.argv else 500
+SECONDS_FOR_A_PAGE = 500
 # PostgreSQL refuses to run as root.
 AS_POSTGRES = """
 initdb() { setpriv --reuid=postgres --regid=postgres --clear-groups initdb "$@"; }
@@ -97,9 +98,9 @@ def environment(scratch):
 class Terminal:
     """One Bash for all commands of a page. limit.py kills whatever they leave running."""
 
-    def __init__(self, folder, scratch):
+    def __init__(self, folder, scratch, seconds=SECONDS_FOR_A_PAGE):
         self.script, self.output = scratch / "commands", scratch / "output"
-        command = [sys.executable, ROOT / "tests/support/limit.py", str(SECONDS_FOR_A_PAGE), "bash"]
+        command = [sys.executable, ROOT / "tests/support/limit.py", str(seconds), "bash"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         self.bash = subprocess.Popen(command, cwd=folder, env=environment(scratch), **pipes)
         # Status 137 is that of a program which the page kills.
@@ -139,16 +140,20 @@ class Tutorials(unittest.TestCase):
     def test_python(self):
         self.follow("python.md")
 
-    @unittest.skipUnless("Tutorials.test_rust" in sys.argv, "it compiles for minutes, so it runs only by its name")
+    @only_in_full
     def test_rust(self):
-        self.follow("rust.md")
+        # It compiles for minutes.
+        self.follow("rust.md", seconds=1200)
 
+    @only_in_full
     def test_saga(self):
         self.follow("saga.md")
 
+    @only_in_full
     def test_spring_boot(self):
         self.follow("spring-boot.md")
 
+    @only_in_full
     def test_the_readme_with_the_server_of_the_python_tutorial(self):
         def section(page, title):
             return page.read_text().split(f"## {title}\n")[1].split("\n## ")[0]
@@ -160,7 +165,7 @@ class Tutorials(unittest.TestCase):
             transfer = transfer.replace(printed, here)
         self.follow("README.md", server + transfer + AFTER_README)
 
-    def follow(self, name, text=None):
+    def follow(self, name, text=None, seconds=SECONDS_FOR_A_PAGE):
         scratch = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="verdict-tutorial-")))
         folder = scratch / "reader"
         folder.mkdir()
@@ -171,7 +176,7 @@ class Tutorials(unittest.TestCase):
         page = page.replace("/path/to/verdict", str(ROOT))
         steps = read_steps(page.replace("~/verdict", str(scratch / "checkout")))
         self.assertEqual({type(step) for step in steps}, {File, Commands, Visit})
-        terminal = Terminal(folder, scratch)
+        terminal = Terminal(folder, scratch, seconds)
         self.addCleanup(terminal.close)
         for step in steps:
             try:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from rig import BINARY, ROOT
 from rig.ports import free_ports
+from rig.tiers import only_in_full
 
 
 def documented_command() -> list[str]:
@@ -24,6 +25,7 @@ def documented_command() -> list[str]:
     return [str(BINARY), *shlex.split(line)]
 
 
+@only_in_full
 class Check(unittest.TestCase):
     def test_the_example_passes(self) -> None:
         count = "SELECT total(NOT is_confirmed), total(is_confirmed) FROM booking"

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from rig import BINARY
 from rig.databases import MariaDb
 from rig.ports import free_ports
+from rig.tiers import only_in_full
 
 
 class Conformance(unittest.TestCase):
@@ -27,6 +28,7 @@ class Conformance(unittest.TestCase):
     def test_a_branch_table_conforms(self):
         self.check("conforming.py", "$DATA/work.db")
 
+    @only_in_full
     def test_a_branch_table_with_sessions_conforms(self):
         server = MariaDb()
         self.addCleanup(server.stop)

@@ -20,6 +20,7 @@ import psycopg
 import pymysql
 import verdict
 from rig.databases import MariaDb, Postgres
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from test_branch_table import branch
 from verdict._db._locations import mysql_options
@@ -125,7 +126,7 @@ class OnlyTls(unittest.TestCase):
         urls = [self.mysql, self.postgres, f"{self.postgres}&keepalives_idle=77"]
         self.assertEqual([prepare(url, read_option).result for url in urls], [10, 10, 77])
 
-    @unittest.skipUnless(os.environ.get("VERDICT_TEST_FULL") == "1", "waits for TCP timeouts")
+    @only_in_full
     def test_a_call_on_a_silent_connection_ends(self):
         def lose_all_packets(db, _):
             drop = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))

@@ -13,6 +13,7 @@ from django.db import connections
 from libraries import Library, SqlAlchemy, all_libraries, for_each
 from rig import BINARY
 from rig.databases import MariaDb, Postgres
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from sqlalchemy import event
 from verdict._rpc._api import enum, message
@@ -47,6 +48,7 @@ def around_commit(client, before=lambda _: None, after=lambda _: None):
         yield
 
 
+@only_in_full
 class EndedByHand(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -16,6 +16,7 @@ import payments
 import verdict
 from rig import BINARY
 from rig.databases import MariaDb, Postgres, Sqlite
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from verdict.testing import Node
 from verdict.types import new_xid
@@ -173,14 +174,17 @@ class Cases:
             self.assert_ended(self.start("pivot").wait(timeout=30), "COMMITTED", [850, -850, 850])
 
 
+@only_in_full
 class InSqlite(Cases, unittest.TestCase):
     kind = Sqlite
 
 
+@only_in_full
 class InMariaDb(Cases, unittest.TestCase):
     kind = MariaDb
 
 
+@only_in_full
 class WithAsyncioInPostgres(Cases, unittest.TestCase):
     kind = Postgres
 
@@ -205,6 +209,7 @@ class WithAsyncioInPostgres(Cases, unittest.TestCase):
         self.addCleanup(stopping.set)
 
 
+@only_in_full
 class LateRequests(unittest.TestCase):
     """Orders of requests that a cluster sends only after failures."""
 

@@ -14,10 +14,11 @@ from unittest import mock
 
 from rig.cluster import Cluster
 from rig.databases import MariaDb, Postgres
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from verdict._rpc import _background, _holds
 
-SLOW = 30 if os.environ.get("VERDICT_TEST_FULL") == "1" else 4
+SLOW = 30
 
 # Commits in MariaDB and PostgreSQL, with a fault around the second PREPARE.
 APPLICATION = """
@@ -86,6 +87,7 @@ print(decision.outcome, decision.code, decision.retryable)
 """
 
 
+@only_in_full
 class Holds(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -14,6 +14,7 @@ import verdict
 from libraries import Library, all_libraries, for_each
 from rig import BINARY
 from rig.databases import MariaDb, Postgres, Sqlite
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from test_readme import example
 from verdict.testing import Node
@@ -21,6 +22,7 @@ from verdict.testing import Node
 SENDERS = {"postgres": "shop", "mariadb": "bank", "sqlite": "till"}
 
 
+@only_in_full
 class Messages(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -16,6 +16,7 @@ from unittest import mock
 
 import verdict
 from rig.cluster import Cluster
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from verdict._rpc._channels import Channels
 
@@ -28,6 +29,7 @@ assert all(client.transaction().commit() for _ in range(5))
 """
 
 
+@only_in_full
 class Multiplexer(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -19,6 +19,7 @@ from unittest import mock
 
 from rig import BINARY, ROOT
 from rig.ports import is_listening
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from verdict._rpc import _api
 from verdict.testing import Cluster, Node
@@ -32,6 +33,7 @@ def test_oldest(verdict_node):
 """
 
 
+@only_in_full
 class Package(unittest.TestCase):
     def run_pytest(self, more="", **variables):
         """Runs the README's test."""

@@ -16,6 +16,7 @@ import verdict
 from rig import BINARY
 from rig.databases import MariaDb, Postgres, Sqlite
 from rig.ports import free_ports
+from rig.tiers import only_in_full
 from verdict._core._values import encode
 from verdict._participant import _stream
 from verdict._rpc import _api
@@ -48,6 +49,7 @@ class Together(verdict.AsyncResourceManager):
         return []
 
 
+@only_in_full
 class Values(unittest.TestCase):
     def test_a_long_text_is_not_escaped_and_a_short_one_keeps_its_bytes(self):
         self.assertEqual(encode("ক"), b'"\\u0995"')
@@ -60,6 +62,7 @@ class Values(unittest.TestCase):
                 millis(wrong)
 
 
+@only_in_full
 class Sizes(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -13,6 +13,7 @@ import grpc
 import verdict
 from error_details import trailers
 from rig import BINARY
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from verdict._rpc import _api
 from verdict.types import new_xid
@@ -34,6 +35,7 @@ def slowly(reply):
     return lambda *_: time.sleep(SLOW) or reply
 
 
+@only_in_full
 class SlowNodes(unittest.TestCase):
     def setUp(self):
         self.probes = []

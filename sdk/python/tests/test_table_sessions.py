@@ -5,7 +5,6 @@ Usage: python test_table_sessions.py PATH_OF_THE_VERDICT_BINARY
 
 import asyncio
 import contextlib
-import os
 import threading
 import unittest
 from types import SimpleNamespace
@@ -16,12 +15,12 @@ import verdict
 from branches import Account
 from libraries import engine_for
 from rig.databases import MariaDb, Postgres
+from rig.tiers import only_in_full
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from verdict._rpc._calls import run, run_async, with_block
 
 SERVERS = {}
-only_in_full = unittest.skipUnless(os.environ.get("VERDICT_TEST_FULL") == "1", "part of the full run")
 
 
 def setUpModule():

@@ -14,6 +14,7 @@ from unittest import mock
 
 from rig import BINARY
 from rig.databases import MariaDb, Postgres
+from rig.tiers import only_in_full
 from rig.waits import wait_for
 from verdict.testing import Node
 from verdict.types import new_xid
@@ -50,6 +51,7 @@ print("settled")
 MOVED, UNCHANGED = [95, 105], [100, 100]
 
 
+@only_in_full
 class TwoClusters(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
