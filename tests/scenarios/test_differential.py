@@ -7,6 +7,7 @@ import argparse
 import collections
 import contextlib
 import dataclasses
+import itertools
 import json
 import shutil
 import signal
@@ -21,10 +22,12 @@ from pathlib import Path
 from differential import compare, programs
 from differential.lanes import BUGS, DRIVERS, Lane, Servers
 from rig import ROOT
-from rig.tiers import IS_FULL
+from rig.tiers import COMMIT_SEED, IS_FULL
 
-FULL_COUNT = 2000
+FULL_COUNT = 200
 COUNT = FULL_COUNT if IS_FULL else 10
+# For each allowed difference, one of these seeds gives a program that shows it.
+FIXED_SEEDS = range(2000)
 LANES = ["lane1", "lane2"]
 
 
@@ -43,16 +46,21 @@ def parse_arguments():
     return arguments
 
 
+def generate(seed, stack, abilities):
+    """The program's name has the options that repeat it."""
+    return f"--stack {stack} --seed {seed} --count 1", programs.generate(seed, stack, abilities)
+
+
 def list_programs(stacks, arguments):
     """Pairs of a name and a program."""
-    first = arguments.seed or 0
+    first = COMMIT_SEED if arguments.seed is None else arguments.seed
     for stack, abilities in stacks.items():
         if arguments.seed is None:
             # A full run tries each known fault in each database.
             for shift in range(len(abilities["databases"]) if IS_FULL else 1):
                 yield from (("a known fault", each) for each in programs.known_faults(stack, abilities, shift))
         for seed in range(first, first + arguments.count):
-            yield f"--seed {seed}", programs.generate(seed, stack, abilities)
+            yield generate(seed, stack, abilities)
     if arguments.seed is None:
         yield from (("a kill", each) for each in list_kills(stacks))
 
@@ -86,7 +94,7 @@ class Check:
     def __init__(self, lanes, arguments):
         self.lanes, self.arguments = lanes, arguments
         self.counts, self.failures = collections.defaultdict(collections.Counter), collections.Counter()
-        self.used_rows = set()
+        self.used_rows, self.stacks = set(), {}
 
     def run_program(self, lane, language, name, program):
         try:
@@ -114,7 +122,7 @@ class Check:
 
     def run_language(self, language):
         stacks = self.lanes[0].driver(language).ask(do="stacks")
-        stacks = {
+        stacks = self.stacks[language] = {
             name: each for name, each in stacks.items() if name != "calls" and fnmatch(name, self.arguments.stack)
         }
         waiting, began = collections.deque(list_programs(stacks, self.arguments)), time.monotonic()
@@ -134,6 +142,22 @@ class Check:
             print(f"{stack}: " + ", ".join(f"{n} {what}" for what, n in sorted(self.counts[stack].items())))
         print(f"{language} took {time.monotonic() - began:.0f} s", flush=True)
 
+    def list_unused_rows(self):
+        # Few programs are killed.
+        rows = [row for number, row in enumerate(compare.TABLE) if number not in self.used_rows]
+        return [row for row in rows if row.get("endings") != ["late kill"]]
+
+    def show_rare_differences(self):
+        """New programs can miss a row of the table. Runs the fixed ones to which it applies, until one needs it."""
+        for language, stacks in self.stacks.items():
+            for seed, (stack, abilities) in itertools.product(FIXED_SEEDS, stacks.items()):
+                if not (rows := self.list_unused_rows()):
+                    break
+                name, program = generate(seed, stack, abilities)
+                if any(compare.applies(row, program, {}) for row in rows):
+                    self.run_program(self.lanes[0], language, name, program)
+            self.lanes[0].stop_drivers()
+
 
 def main():
     arguments = parse_arguments()
@@ -144,21 +168,20 @@ def main():
     # The servers sync each commit, and none of them is killed.
     if Path("/dev/shm").is_dir() and shutil.disk_usage("/dev/shm").free > 2**32:
         tempfile.tempdir = "/dev/shm"
+    is_complete = not arguments.languages and arguments.stack == "*"
     with contextlib.ExitStack() as stack:
         servers = Servers(stack, LANES)
         check = Check([Lane(stack, servers, name) for name in LANES], arguments)
         for language in arguments.languages or DRIVERS:
             check.run_language(language)
+        if is_complete and arguments.count >= FULL_COUNT:
+            check.show_rare_differences()
+            check.failures.update(("no program needs the row", row["program"]) for row in check.list_unused_rows())
         for bug in BUGS if "python" in (arguments.languages or DRIVERS) and arguments.seed is None else []:
             if not is_found(check.lanes[0], bug):
                 check.failures["a seeded bug was not found", bug] += 1
-    if not arguments.languages and arguments.stack == "*":
-        if compare.table_for_the_manual() not in (ROOT / "docs/branches.md").read_text(encoding="utf-8"):
-            check.failures["docs/branches.md lacks the output of --table",] += 1
-        for number, row in enumerate(compare.TABLE):
-            # Few programs are killed.
-            if arguments.count >= FULL_COUNT and number not in check.used_rows and row.get("endings") != ["late kill"]:
-                check.failures["no program needs the row", row["program"]] += 1
+    if is_complete and compare.table_for_the_manual() not in (ROOT / "docs/branches.md").read_text(encoding="utf-8"):
+        check.failures["docs/branches.md lacks the output of --table",] += 1
     for kind, count in sorted(check.failures.items()):
         print(f"{count:5} times: {', '.join(kind)}")
     total = sum(n for each in check.counts.values() for what, n in each.items() if "allowed" not in what)

@@ -1,7 +1,7 @@
 """Draws sequences of failovers and restores under load, and compares the list of losses with the books after each.
 
 Usage: python test_sequences.py PATH_OF_THE_VERDICT_BINARY
-VERDICT_TEST_SEED=7 repeats one sequence. VERDICT_TEST_FULL=1 runs a hundred.
+VERDICT_TEST_SEED=7 repeats one sequence. VERDICT_TEST_FULL=1 adds twenty that depend on the commit.
 """
 
 import os
@@ -14,14 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from rig import BINARY
-from rig.tiers import IS_FULL
+from rig.tiers import COMMIT_SEED, IS_FULL
 from sequences import plan
 from sequences.audit import MARGIN, Audit, list_keys
 from sequences.events import Events
 
 SEED = os.environ.get("VERDICT_TEST_SEED")
 FIXED_SEEDS = (351, 409, 819, 1595, 1809, 1934, 2766, 2938)
-SEEDS = sorted({*FIXED_SEEDS, *range(100)}) if IS_FULL else FIXED_SEEDS
+NEW_SEEDS = range(COMMIT_SEED, COMMIT_SEED + 20) if IS_FULL else ()
+SEEDS = sorted({*FIXED_SEEDS, *NEW_SEEDS})
 REPAIR = Path(__file__).with_name("sequences") / "repair.sh"
 # In seconds. The leader needs a few to notice an event, and a busy machine adds to them.
 PATIENCE = 30

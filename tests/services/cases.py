@@ -6,11 +6,13 @@ import functools
 import itertools
 import unittest
 
+from rig.tiers import IS_FULL
 from shop import LANGUAGES, Shop, after, new_tag
 
 stack = contextlib.ExitStack()
 atexit.register(stack.close)
 shop = Shop(stack)
+scenario_numbers = itertools.count()
 
 
 def for_each_caller(scenario):
@@ -27,11 +29,17 @@ def for_each_caller(scenario):
 
 
 def for_each_service(scenario):
-    """Runs it with each language as the service, on each kind of database."""
+    """Runs it with each language as the service: on each kind of database, or in the first tier on one.
+
+    That one rotates, so that each language and each scenario still meets each kind.
+    """
+    number = next(scenario_numbers)
 
     @functools.wraps(scenario)
     def test(self):
-        for language, stock in itertools.product(LANGUAGES, shop.stocks):
+        for (turn, language), stock in itertools.product(enumerate(LANGUAGES, number), shop.stocks):
+            if not IS_FULL and stock is not shop.stocks[turn % len(shop.stocks)]:
+                continue
             with self.subTest(service=language, database=stock.resource):
                 caller = shop.program(after(language), shop.orders)
                 scenario(self, caller, shop.program(language, stock), new_tag())

@@ -14,13 +14,13 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from gateway import Gateway
-from rig.tiers import IS_FULL
+from rig.tiers import COMMIT_SEED, IS_FULL
 from rig.waits import wait_for
 from shop import LANGUAGES, Shop, after, call, new_tag, write
 
 KILLS = 40 if IS_FULL else 10
 CLIENTS = 4
-SEED = int(os.environ.get("SEED") or random.SystemRandom().randrange(10**9))
+SEED = int(os.environ.get("SEED") or COMMIT_SEED)
 
 
 def unreliable(choices):
@@ -44,7 +44,7 @@ class Kills(unittest.TestCase):
     def test_the_books_agree(self):
         choices, ends, is_over = random.Random(SEED), {}, threading.Event()
         first = choices.choice(LANGUAGES)
-        print(f"SEED={SEED}, from {first}")
+        print(f"SEED={SEED} repeats these choices. The chain starts with {first}", flush=True)
         with contextlib.ExitStack() as stack:
             shop = Shop(stack).open()
             databases = [shop.orders, *choices.sample(shop.stocks, 2)]

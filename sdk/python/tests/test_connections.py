@@ -6,7 +6,6 @@ Usage: python test_connections.py
 import contextlib
 import ctypes
 import os
-import random
 import shutil
 import socket
 import struct
@@ -20,7 +19,7 @@ import psycopg
 import pymysql
 import verdict
 from rig.databases import MariaDb, Postgres
-from rig.tiers import only_in_full
+from rig.tiers import new_random, only_in_full
 from rig.waits import wait_for
 from test_branch_table import branch
 from verdict._db._locations import mysql_options
@@ -152,7 +151,7 @@ class Parameters(unittest.TestCase):
             self.assertRaisesRegex(ValueError, query.split("=")[0], mysql_options, f"mysql://a@127.0.0.1/b?{query}")
 
     def test_any_path_survives(self):
-        rng = random.Random(1)
+        rng = new_random()
         for _ in range(500):
             path = "".join(rng.choices("a:/@?#%&= +é", k=rng.randint(1, 8)))
             self.assertEqual(mysql_options(f"mysql://a@127.0.0.1/b?ssl-ca={quote(path, safe='/+')}")["tls"].ca, path)

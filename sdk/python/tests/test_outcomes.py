@@ -10,7 +10,6 @@ import json
 import logging
 import os
 import pickle
-import random
 import re
 import socket
 import subprocess
@@ -24,6 +23,7 @@ from unittest import mock
 
 import verdict
 from rig import BINARY, ROOT
+from rig.tiers import new_random
 from rig.waits import wait_for
 from verdict._core._values import decode_result, describe, encode
 from verdict._rpc import _api
@@ -265,7 +265,7 @@ class Values(unittest.TestCase):
                 self.assertRaisesRegex(ValueError, "NaN and infinity", encode, value)
 
     def test_no_number_is_rounded_and_no_bytes_raise(self):
-        rng = random.Random(1)
+        rng = new_random()
         for _ in range(2000):
             number = rng.random() * 10.0 ** rng.randint(-300, 300)
             self.assertEqual(repr(decode_result(json.dumps(number).encode())), repr(number))

@@ -8,7 +8,6 @@ Usage: python test_services.py PATH_OF_THE_VERDICT_BINARY
 import asyncio
 import contextlib
 import contextvars
-import random
 import socket
 import threading
 import unittest
@@ -41,6 +40,7 @@ from libraries import engine_for
 from rig.cluster import Cluster
 from rig.databases import MariaDb, Postgres
 from rig.ports import free_ports
+from rig.tiers import new_random
 from rig.waits import wait_for
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -170,7 +170,7 @@ class Case(unittest.TestCase):
 
 class Header(unittest.TestCase):
     def test_only_the_unchanged_votes_of_this_call_count(self):
-        rng = random.Random(7)
+        rng = new_random()
         for _ in range(2000):
             call = TransactionContext(new_xid(), rng.randint(1, 255))
             branch = _api.message("Branch")

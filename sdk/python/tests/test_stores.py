@@ -6,7 +6,6 @@ Usage: python test_stores.py
 import asyncio
 import contextlib
 import os
-import random
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -20,6 +19,7 @@ import test_branch_table as common
 import verdict
 from rig import ROOT
 from rig.databases import IS_MYSQL, MariaDb, Postgres, Sqlite
+from rig.tiers import new_random
 from verdict._db._locations import locate, mysql_options
 
 SERVERS = {}
@@ -283,7 +283,7 @@ class Connections(unittest.TestCase):
                 self.assertEqual(pool.submit(table.recover, 9).result(30), [(prepared.xid, 1)])
 
     def test_any_login_survives_a_url(self):
-        rng = random.Random(1)
+        rng = new_random()
         for _ in range(500):
             parts = ["".join(rng.choices("a:/@?#%&= +[é🚌", k=rng.randint(1, 8))) for _ in range(3)]
             _, url = locate("mariadb://{}:{}@[::1]/{}".format(*[quote(part, safe="") for part in parts]))

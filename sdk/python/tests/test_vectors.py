@@ -4,8 +4,6 @@ Usage: python test_vectors.py
 """
 
 import json
-import random
-import sys
 import unittest
 import uuid
 from dataclasses import replace
@@ -14,16 +12,17 @@ from pathlib import Path
 import grpc
 import verdict
 from psycopg.conninfo import conninfo_to_dict
-from verdict._rpc import _api
+from rig.tiers import new_random
+from verdict._db._locations import locate, mysql_options
 from verdict._participant import _rules
+from verdict._participant._rules import Row, State
+from verdict._rpc import _api
 from verdict._rpc._calls import Retry, classify
+from verdict._rpc._holds import marked_xid
 from verdict._transaction._database_check import MYSQL_SERVER, POSTGRES_SERVER
 from verdict._transaction._databases import evidence, name_of
-from verdict._transaction._postgres import POSITION
 from verdict._transaction._names import session_name
-from verdict._rpc._holds import marked_xid
-from verdict._db._locations import locate, mysql_options
-from verdict._participant._rules import Row, State
+from verdict._transaction._postgres import POSITION
 from verdict.context import TransactionContext
 from verdict.types import new_xid, postdated_xid
 
@@ -109,7 +108,7 @@ class Vectors(unittest.TestCase):
             found = _api.error_detail([("grpc-status-details-bin", trailer)])
             return found and [found.code, found.leader_address, found.retry_after_ms]
 
-        rng = random.Random(1)
+        rng = new_random()
         for vector in VECTORS["details"]:
             self.assertEqual(read(bytes.fromhex(vector["trailer"])), vector.get("detail"), vector)
         for _ in range(3000):
@@ -148,5 +147,4 @@ class Vectors(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    # All tests get the path of the binary.
-    unittest.main(argv=sys.argv[:1])
+    unittest.main()
