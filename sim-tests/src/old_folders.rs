@@ -42,6 +42,9 @@ pub(crate) const SCRIPT: Script = Script {
 
 const NODES: [u64; 3] = [1, 2, 3];
 const RESOURCES: [&str; 2] = ["seats", "wallet"];
+/// Version 1 is only read, so this program cannot write its folders.
+const UNSERVED_VERSIONS: [ClusterVersion; 5] =
+    [ClusterVersion::V4, ClusterVersion::V5, ClusterVersion::V6, ClusterVersion::V7, ClusterVersion::V8];
 
 /// A transaction in the old folders.
 struct Work {
@@ -170,8 +173,7 @@ async fn write_folders(disks: [SimDisk; 3], entries: Vec<Bytes>, snapshot_every:
 }
 
 async fn scenario(mut random: StdRng) {
-    let version =
-        [ClusterVersion::V4, ClusterVersion::V5, ClusterVersion::V6, ClusterVersion::V7][random.random_range(0..4)];
+    let version = UNSERVED_VERSIONS[random.random_range(0..UNSERVED_VERSIONS.len())];
     let work: Vec<Work> = (1..=random.random_range(3..40)).map(|number| Work::draw(number, &mut random)).collect();
     let resource = |name: &str| (name.try_into().expect("the name is valid"), "http://10.3.1.1:7200".to_owned());
     let settings = Settings { resources: RESOURCES.map(resource).into(), ..Settings::default() };

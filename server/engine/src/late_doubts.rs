@@ -16,7 +16,6 @@ pub(crate) fn recent(ledger: &Ledger, now: LogTime) -> Vec<String> {
     recent.map(|doubt| doubt.text.clone()).collect()
 }
 
-/// At cluster version 8 the note is all that identifies the fact, so its texts stay.
 pub(crate) fn record(branch: BranchId, resource: &str, error: &str) -> Request {
     let BranchId { xid, number } = branch;
     Request::Audit {

@@ -12,8 +12,8 @@ use verdict_proto::v1::{
     RecordRepairResponse, UnclearPeriod, lost_branch, lost_transaction::Stage,
 };
 use verdict_protocol::{
-    BranchNumber, ClusterVersion, Command, ListedCommit, ListedPeriod, LogTime, LossRecord, Losses, Phase, Refusal,
-    ResourceKind, ResourceName, Survival, Xid, known_identity, known_server, loss_revision, losses,
+    BranchNumber, Command, ListedCommit, ListedPeriod, LogTime, LossRecord, Losses, Phase, Refusal, ResourceKind,
+    ResourceName, Survival, Xid, known_identity, known_server, loss_revision, losses,
 };
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
@@ -72,10 +72,6 @@ impl LeaderCall for RecordRepairRequest {
 
     /// A repeated call changes nothing. A late one is refused if the transaction has been listed anew.
     async fn serve(self, api: &Call<'_>) -> Result<RecordRepairResponse, ApiError> {
-        if api.group.version() < ClusterVersion::V9 {
-            let advice = "repairs are recorded from cluster version 9: run `verdict cluster upgrade`";
-            return Err(ApiError::NeedsUpgrade(advice.to_owned()));
-        }
         let note = api.note(self.note)?;
         let record = if self.service.is_empty() {
             LossRecord::Repair { xid: wire::xid(&self.xid).map_err(ApiError::Invalid)?, revision: self.revision, note }

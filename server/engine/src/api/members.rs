@@ -159,7 +159,6 @@ impl ApiContext {
         if self.group.read(|ledger, _| ledger.facts().is_latest_members_change(&steps, &note)) {
             return Ok(());
         }
-        // At cluster version 8 only this wording has the fact, so it stays.
         let described: Vec<String> = steps.iter().map(describe_step).collect();
         let action = format!("began to change the members: {}", described.join(", "));
         self.request(Request::Audit { note, action, fact: Some(Fact::MembersChange(steps)) }).await.map(drop)

@@ -180,7 +180,6 @@ impl LeaderCall for RecordPointRequest {
             Kind::Dumps => (PointKind::Dumps, "dumped"),
             Kind::Snapshots => (PointKind::Snapshots, "ran a program on"),
         };
-        // At cluster version 8 only this wording has the fact, so it stays.
         let action = format!("{did} {} at the point {}", names.join(", "), self.name);
         let fact = Some(Fact::Point { kind, databases: resources });
         let note = api.note(Some(OperatorNote { who: self.who, why: self.why, ..Default::default() }))?;

@@ -26,7 +26,6 @@ impl ApiContext {
     /// Only the restored node has the old addresses, and another one may lead by now. So the log tells it.
     pub(super) async fn record_finish(&self, note: &OperatorNote) -> Result<(), ApiError> {
         let incarnation = self.group.read(|ledger, _| ledger.incarnation());
-        // At cluster version 8 only this wording has the fact, so it stays.
         let action = format!("ran restore finish for incarnation {incarnation}");
         self.request(Request::Audit { note: note.clone(), action, fact: Some(Fact::RestoreFinishRan { incarnation }) })
             .await

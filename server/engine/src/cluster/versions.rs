@@ -34,7 +34,7 @@ impl PeerVersions {
         let common = ClusterVersion::new(highest.min(ClusterVersion::HIGHEST.number()));
         let Some(common) = common.filter(|common| *common >= ClusterVersion::LOWEST_SERVED) else {
             return Err(format!(
-                "node {peer} runs a program before 0.1.5, which cannot work together with release {}: see docs/upgrading.md",
+                "node {peer} runs a program before 0.2.0, which cannot work together with release {}: see docs/upgrading.md",
                 env!("CARGO_PKG_VERSION")
             ));
         };
@@ -44,7 +44,7 @@ impl PeerVersions {
 }
 
 impl GrpcPeers {
-    /// The highest version that all nodes support. A node that has sent nothing may run release 0.1.5.
+    /// The highest version that all nodes support. A node that has sent nothing may run release 0.2.0.
     pub(crate) fn common_version(&self) -> ClusterVersion {
         let versions = self.versions.0.lock();
         self.nodes()

@@ -20,7 +20,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 struct Programs {
     /// They support the lowest version that this program serves.
     fitting: BTreeSet<NodeId>,
-    /// A voter of release 0.1.5, which still serves the lower versions.
+    /// A voter of release 0.2.0, which still serves version 8.
     serves_lower: Option<NodeId>,
     too_old: Option<NodeId>,
 }
@@ -35,7 +35,8 @@ impl Programs {
                 continue;
             }
             programs.fitting.insert(node);
-            if reply.highest_version == ClusterVersion::V8.number() && peers.roster.voters().contains(&node) {
+            let is_last_release = reply.highest_version == ClusterVersion::LOWEST_SERVED.number();
+            if is_last_release && peers.roster.voters().contains(&node) {
                 programs.serves_lower = Some(node);
             }
         }
@@ -52,7 +53,7 @@ impl Group {
     /// Makes one attempt. This node leads, and has applied all earlier entries. Version 1 has no resources and timeouts, and
     /// gets the configured ones.
     ///
-    /// A conversion cannot be undone, and stops each node with a program before 0.1.5. So it waits while such a node runs, and
+    /// A conversion cannot be undone, and stops each node with a program before 0.2.0. So it waits while such a node runs, and
     /// is not begun by a mere election if another node can serve the data as it is.
     pub(super) async fn convert(&self, replica: &Replica, peers: &GrpcPeers, configured: &Settings) {
         let mut programs = Programs::ask(peers).await;
@@ -76,7 +77,7 @@ impl Group {
         let note =
             OperatorNote { who: "the leader".to_owned(), why: format!("the data is of cluster version {previous}") };
         let configured = (previous == ClusterVersion::V1).then_some(configured);
-        // Not to the highest version: that would lock out the nodes of release 0.1.5, and nobody has asked for it.
+        // Not to the highest version: that would lock out the nodes of release 0.2.0, and nobody has asked for it.
         if !self.raise_version(replica, ClusterVersion::LOWEST_SERVED, note, configured).await {
             return false;
         }
@@ -93,7 +94,7 @@ impl Group {
     /// Why this node does not serve, while [`Self::needs_conversion`].
     pub(crate) fn describe_conversion(&self) -> String {
         format!(
-            "the data is of cluster version {}, and this program serves only from {}. If the other nodes run 0.1.5, run `verdict \
+            "the data is of cluster version {}, and this program serves only from {}. If the other nodes run 0.2.0, run `verdict \
              cluster upgrade`. Otherwise start this program on all nodes, or the old one here: see docs/upgrading.md",
             self.version(),
             ClusterVersion::LOWEST_SERVED

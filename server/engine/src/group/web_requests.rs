@@ -14,8 +14,8 @@ use tracing::warn;
 use verdict_participant::NotAnswered;
 use verdict_proto::v1::UndoRequest;
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, LogTime, Parking, Phase, Reason, ResourceName, Skip, StepNote, StepNotes,
-    Xid, callable_since, shorten,
+    BranchId, BranchNumber, LogTime, Parking, Phase, Reason, ResourceName, Skip, StepNote, StepNotes, Xid,
+    callable_since, shorten,
 };
 
 use super::{Group, GroupState};
@@ -212,8 +212,7 @@ impl Group {
             if StepNotes::of(&saga, step.number).skip.is_some() {
                 return Ok(true);
             }
-            let only_reads = state.ledger.version() >= ClusterVersion::V9
-                && rules.action.as_ref().is_some_and(|action| action.target.method.is_safe());
+            let only_reads = rules.action.as_ref().is_some_and(|action| action.target.method.is_safe());
             let sent = state.sent(step, term)?;
             let is_done = saga.transaction.branches.get(&step.number).is_some_and(|branch| branch.vote.is_some())
                 || sent.answer.is_some();

@@ -29,15 +29,17 @@ impl ClusterVersion {
     /// [facts](crate::Facts), and checks the [origins](crate::Origin) of votes. It records repairs and what services have lost,
     /// and a saga with a lost step waits. The history names the branch that refused a two-phase commit.
     pub const V9: Self = Self(9);
+    /// It has the rules and formats of version 9 so far.
+    pub const V10: Self = Self(10);
     /// The logs and snapshots of lower versions are only read. Their leader raises the version to this one before it serves.
-    pub const LOWEST_SERVED: Self = Self::V8;
+    pub const LOWEST_SERVED: Self = Self::V9;
     /// The highest version that this program supports.
-    pub const HIGHEST: Self = Self::V9;
+    pub const HIGHEST: Self = Self::V10;
 
     /// The version with this number. None if this program does not support it.
     #[must_use]
     pub fn new(number: u32) -> Option<Self> {
-        [Self::V1, Self::V4, Self::V5, Self::V6, Self::V7, Self::V8, Self::V9]
+        [Self::V1, Self::V4, Self::V5, Self::V6, Self::V7, Self::V8, Self::V9, Self::V10]
             .into_iter()
             .find(|version| version.number() == number)
     }

@@ -13,15 +13,15 @@ async fn a_new_cluster_has_the_highest_version_and_shows_it() {
     let cluster = Cluster::start().await;
     _ = commit(cluster.client().transaction(), &["seats"], "1").await;
     assert_eq!(stdout(&verdict(["--version"]).output().unwrap()), format!("verdict {PROGRAM}\n"));
-    let program = format!("{PROGRAM}, up to version 9");
+    let program = format!("{PROGRAM}, up to version 10");
     let shows = |text: String, version: &str| text.matches(&program).count() == 3 && text.contains(version);
-    cluster.wait_for("the status", |it| shows(stdout(&it.run(1, &["cluster", "status"])), "version       9\n")).await;
-    cluster.wait_for("the doctor", |it| shows(stdout(&it.run(1, &["doctor"])), "cluster version 9\n")).await;
+    cluster.wait_for("the status", |it| shows(stdout(&it.run(1, &["cluster", "status"])), "version       10\n")).await;
+    cluster.wait_for("the doctor", |it| shows(stdout(&it.run(1, &["doctor"])), "cluster version 10\n")).await;
     let page = |request| http(&cluster.http[&1], request, &[], "").body;
-    cluster.wait_for("the console", |_| shows(page("GET /cluster"), "Cluster version 9")).await;
-    assert!(page("GET /metrics").contains("verdict_cluster_version 9"));
+    cluster.wait_for("the console", |_| shows(page("GET /cluster"), "Cluster version 10")).await;
+    assert!(page("GET /metrics").contains("verdict_cluster_version 10"));
 
-    assert_eq!(stdout(&cluster.run(2, &["cluster", "upgrade"])), "the cluster is at version 9 already\n");
+    assert_eq!(stdout(&cluster.run(2, &["cluster", "upgrade"])), "the cluster is at version 10 already\n");
     let refused = cluster.run(2, &["cluster", "upgrade", "--without", "9"]);
     assert!(stderr(&refused).contains("the cluster has no node 9"), "{refused:?}");
 }

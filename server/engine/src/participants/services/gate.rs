@@ -4,9 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
-use verdict_protocol::{
-    ClusterVersion, Ledger, Phase, ResourceKind, ResourceName, RestoreStage, Xid, known_service, losses,
-};
+use verdict_protocol::{Ledger, Phase, ResourceKind, ResourceName, RestoreStage, Xid, known_service, losses};
 
 use super::{
     review::Trace,
@@ -37,7 +35,7 @@ pub(crate) fn needs_check(group: &Group, xid: Xid) -> bool {
     }
     let now = group.now();
     group.read(|ledger, _| {
-        if ledger.version() < ClusterVersion::V9 || ledger.awaits_stage(RestoreStage::Closed) {
+        if ledger.awaits_stage(RestoreStage::Closed) {
             return false;
         }
         let Some(open) = ledger.transaction(xid) else { return false };

@@ -1,4 +1,4 @@
-//! The task that notices when a service's branch table has gone back, from cluster version 9.
+//! The task that notices when a service's branch table has gone back.
 //!
 //! The nodes have no login in a service's database, and need none: a branch table lists its records.
 //!
@@ -28,8 +28,7 @@ use tokio::{
 use tracing::{debug, error};
 use verdict_client::Stamp;
 use verdict_protocol::{
-    ClusterVersion, Command, KnownService, LogTime, LossRecord, ResourceName, RestoreStage, ServiceRecord,
-    known_service,
+    Command, KnownService, LogTime, LossRecord, ResourceName, RestoreStage, ServiceRecord, known_service,
 };
 use verdict_raft_log::Replica;
 
@@ -118,9 +117,8 @@ pub(crate) async fn run(group: Arc<Group>, replica: Replica, history: Arc<dyn Hi
         let mut services = group.dispatcher.directory.all();
         services.retain(|(_, participant)| participant.kind().may_have_table());
         // A restored cluster reads the tables itself, and may lack transactions that they have.
-        let is_due = group.read(|ledger, coordinator| {
-            coordinator.leads() && ledger.version() >= ClusterVersion::V9 && !ledger.awaits_stage(RestoreStage::Closed)
-        });
+        let is_due =
+            group.read(|ledger, coordinator| coordinator.leads() && !ledger.awaits_stage(RestoreStage::Closed));
         let present_term = group.stamp().map(|stamp| stamp.term).filter(|_| is_due);
         let mut earlier = std::mem::take(&mut watches);
         if std::mem::replace(&mut term, present_term) != present_term {

@@ -1,12 +1,12 @@
-//! Reads and advances the marker of a database, from cluster version 9.
+//! Reads and advances the marker of a database.
 //!
 //! A copy proves the commits that had ended before its marker, so the marker follows each commit within a second. An idle
 //! database is not written to.
 
 use tracing::{debug, warn};
 use verdict_client::with_causes;
-use verdict_participant::xa::failovers::{Markers, Setup};
-use verdict_protocol::{ClusterId, ClusterVersion, KnownServer, LogTime, LossRecord, Sighting, marker_before};
+use verdict_participant::xa::failovers::Setup;
+use verdict_protocol::{ClusterId, KnownServer, LogTime, LossRecord, Sighting, marker_before};
 
 use super::{Follower, RECORD_EVERY_MS};
 use crate::group::activity::MARK_EVERY_MS;
@@ -37,12 +37,7 @@ enum Written {
     Failed,
 }
 
-impl<'a> Follower<'a> {
-    /// An older leader could not read the marks that describe the data.
-    pub(super) fn markers(&self) -> Option<&'a dyn Markers> {
-        self.failovers.markers().filter(|_| self.inquirer.group.version() >= ClusterVersion::V9)
-    }
-
+impl Follower<'_> {
     /// Whether the database has changed since the last attempt to write its marker.
     fn is_marker_outdated(&self, now: LogTime) -> bool {
         let Some(Attempt { at, result, .. }) = self.marking.attempt else { return true };
@@ -70,7 +65,7 @@ impl<'a> Follower<'a> {
         known: &KnownServer,
         found: Sighting,
     ) -> Option<Sighting> {
-        let Some(markers) = self.markers() else { return Some(found) };
+        let Some(markers) = self.failovers.markers() else { return Some(found) };
         let (last, now) = (&known.present.last, self.inquirer.group.now());
         let is_present = found.mark.is_same_server(&last.mark);
         if is_present
@@ -104,7 +99,7 @@ impl<'a> Follower<'a> {
 
     /// `found` is the latest sighting of the recorded server.
     pub(super) async fn advance_marker(&mut self, cluster: ClusterId, found: Sighting) {
-        let Some(markers) = self.markers() else { return };
+        let Some(markers) = self.failovers.markers() else { return };
         let (Some(mut known), Some(identity)) = self.read() else { return };
         // The review needs the marker that the copy came with.
         let is_unreviewed = known.change.as_ref().is_some_and(|change| change.reviewed_at.is_none());

@@ -1,4 +1,4 @@
-//! The task that follows the servers of one database while this node leads, from cluster version 8.
+//! The task that follows the servers of one database while this node leads.
 //!
 //! ```text
 //!   a sweep finds another server ──▶ record it; the former one's votes are refused
@@ -80,7 +80,7 @@ pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>) {
         let is_swept = tokio::select! {
             biased;
             () = database.sights.added.notified() => true,
-            () = inquirer.group.database_resumed.notified(), if follower.markers().is_some() => false,
+            () = inquirer.group.database_resumed.notified(), if follower.failovers.markers().is_some() => false,
         };
         let sight = database.sights.latest.lock().clone().filter(|_| is_swept || inquirer.group.leads());
         let cluster = inquirer.group.read(|ledger, _| ledger.cluster());
@@ -201,7 +201,7 @@ impl Follower<'_> {
         }
         server.change = Some(change);
         // The commits that follow are lost in any copy that is older than the marker with which this server has come.
-        let is_recorded = match self.markers().and_then(|markers| markers.time_in(&sighting.mark)) {
+        let is_recorded = match self.failovers.markers().and_then(|markers| markers.time_in(&sighting.mark)) {
             Some(marker) => self.propose_loss(LossRecord::Marker { record, marker }).await,
             None => self.propose(record).await,
         };

@@ -12,8 +12,8 @@ use verdict_participant::xa::{
     failovers::{CommittedBranch, Failovers, OlderCopy, Succession, Timing},
 };
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterId, ClusterVersion, KnownServer, LogTime, Losses, LostCommit, Outcome, ResourceName,
-    ServerChange, Survival, UnclearPeriod, Xid, losses,
+    BranchId, BranchNumber, ClusterId, KnownServer, LogTime, Losses, LostCommit, Outcome, ResourceName, ServerChange,
+    Survival, UnclearPeriod, Xid, losses,
 };
 
 use crate::{
@@ -119,7 +119,7 @@ impl<'a> Review<'a> {
         self.findings.is_restart &= self.findings.commits.values().all(|commit| commit.survival() != Survival::Lost);
         if self.findings.is_restart {
             (self.findings.commits, self.findings.periods) = Default::default();
-        } else if since.is_none() && group.version() >= ClusterVersion::V9 {
+        } else if since.is_none() {
             self.revise_listed(group);
         }
         (self.findings, error)
@@ -172,7 +172,7 @@ impl<'a> Review<'a> {
             self.findings.is_restart = continuity.is_restart && former.identity == present.identity;
             self.findings.has_stayed = continuity.is_restart && former.mark.name == present.mark.name;
             self.is_blank = continuity.is_blank;
-            self.copy = continuity.copy.filter(|_| group.version() >= ClusterVersion::V9);
+            self.copy = continuity.copy;
             if let Some(copy) = self.copy.filter(|copy| copy.stands_alone) {
                 self.forget_listed_since(copy.made_at);
             }
