@@ -34,11 +34,6 @@ pub const LEADER_ADDRESS: &str = "verdict-leader-address";
 pub const MEMBERS: &str = "verdict-members";
 /// Reply metadata key that is present if the node has the service `Multiplexer`.
 pub const MULTIPLEXER: &str = "verdict-multiplexer";
-/// Reply metadata key that is present if branches should name themselves in their databases.
-pub const BRANCH_NAMES: &str = "verdict-branch-names";
-/// Reply metadata key that is present if the evidence of a vote should say where in its database the branch was prepared.
-#[doc(hidden)]
-pub const VOTE_ORIGINS: &str = "verdict-vote-origins";
 /// The `source_code` of an abort because a branch was prepared on a server that its database has left.
 #[doc(hidden)]
 pub const FORMER_SERVER: &str = "FORMER_SERVER";

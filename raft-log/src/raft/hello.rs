@@ -237,8 +237,7 @@ async fn ask_peer(options: &Options, peer: NodeId, hello: &Hello, link: &dyn Pee
     for _ in 0..ATTEMPTS {
         let reply = link.call(peer, MessageKind::Hello, body.clone(), options.election_min).await;
         if !matches!(reply, Err(LinkError::TimedOut)) {
-            let (HelloReply { vote, last, acknowledged }, view, details) =
-                wire::decode_hello_reply(&reply?).map_err(unusable)?;
+            let (HelloReply { vote, last, acknowledged }, view, details) = wire::decode(&reply?).map_err(unusable)?;
             return Ok(PeerState { vote, last, acknowledged, details, view });
         }
     }

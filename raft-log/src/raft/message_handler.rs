@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::Serialize;
 
 use super::lifecycle::Lifecycle;
@@ -174,12 +174,12 @@ async fn handle_whole<M: StateMachine>(
             }
         }
         (MessageKind::Vote, Some(running)) => {
-            let request = wire::decode_vote_request(&body, running.store.vote()).map_err(unreadable)?;
+            let request: VoteRequest<TypeConfig> = wire::decode(&body).map_err(unreadable)?;
             replica.vote_guard.check(request.last_log_id)?;
             wire::encode(&Box::pin(running.raft.vote(request)).await.map_err(raft_stopped)?)
         }
         (MessageKind::PreVote, Some(running)) => {
-            let request = wire::decode_vote_request(&body, running.store.vote()).map_err(unreadable)?;
+            let request: VoteRequest<TypeConfig> = wire::decode(&body).map_err(unreadable)?;
             replica.vote_guard.check(request.last_log_id)?;
             wire::encode(&Box::pin(running.raft.pre_vote(request)).await.map_err(raft_stopped)?)
         }

@@ -15,10 +15,8 @@ use super::types::{LeaderId, LogId, SnapshotMeta, StoredMembers, TypeConfig, Vot
 use crate::{Identity, NodeId};
 
 mod append_reply;
-mod vote_request;
 
 pub(crate) use append_reply::AppendReply;
-pub(crate) use vote_request::decode_vote_request;
 
 /// The first byte of each body.
 const VERSION: u8 = 2;
@@ -182,17 +180,18 @@ pub(crate) enum Fetch {
     Piece { label: Label, offset: u64, length: u64 },
 }
 
-/// Adds to an encoded [`Fetch`] that a longer reply must be shelved. Release 0.1.5 does not send this, and ignores it.
+/// Adds to an encoded [`Fetch`] that a longer reply must be shelved.
 pub(crate) fn limit_reply(request: &[u8], bytes: usize) -> Result<Bytes, WireError> {
     let mut body = BytesMut::from(request);
     postcard::to_extend(&Some(bytes as u64), &mut body)?;
     Ok(body.freeze())
 }
 
-/// Also returns the limit of the reply.
+/// Also returns the limit of the reply. A request for a piece has none.
 pub(crate) fn decode_fetch(body: &[u8]) -> Result<(Fetch, Option<u64>), WireError> {
     let (request, rest) = postcard::take_from_bytes(versioned(body)?)?;
-    Ok((request, take_or_default(rest)?.0))
+    let limit = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };
+    Ok((request, limit))
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -240,7 +239,6 @@ pub(crate) enum Piece {
     },
 }
 
-/// A refusal is a reply, which tells it from that of a node that does not know pieces.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum PieceReply {
     /// With the reply to the whole message, or empty for a `Put`.
@@ -278,7 +276,7 @@ pub(crate) struct HelloReply {
     pub(crate) acknowledged: Option<LogId>,
 }
 
-/// Follows a [`HelloReply`] in the same body. Release 0.1.1 does not send it, and ignores it.
+/// Follows a [`HelloReply`] in the same body.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct MemberView {
     pub(crate) identity: Option<Identity>,
@@ -289,23 +287,13 @@ pub(crate) struct MemberView {
     pub(crate) retired: BTreeSet<NodeId>,
 }
 
-/// Follows the [`MemberView`]. Release 0.1.2 does not send it, and ignores it.
+/// Follows the [`MemberView`].
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct HelloDetails {
     /// The leader under which [`HelloReply::acknowledged`] was durable.
     pub(crate) acknowledged_under: Option<LeaderId>,
     /// Of the replying node.
     pub(crate) disk_hangs: bool,
-}
-
-pub(crate) fn decode_hello_reply(body: &[u8]) -> Result<(HelloReply, MemberView, HelloDetails), WireError> {
-    let (reply, rest) = postcard::take_from_bytes(versioned(body)?)?;
-    let (view, rest) = take_or_default(rest)?;
-    Ok((reply, view, take_or_default(rest)?.0))
-}
-
-fn take_or_default<T: DeserializeOwned + Default>(rest: &[u8]) -> Result<(T, &[u8]), DecodeError> {
-    if rest.is_empty() { Ok((T::default(), rest)) } else { postcard::take_from_bytes(rest) }
 }
 
 #[cfg(test)]

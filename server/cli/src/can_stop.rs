@@ -5,10 +5,9 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use serde::Serialize;
 use verdict_admin::{
-    connect::{ClientError, Target},
+    connect::ClientError,
     views::cluster::{self, NodeView, StatusView},
 };
-use verdict_protocol::ClusterVersion;
 use verdict_support::output::print;
 
 use super::client::ClientArgs;
@@ -40,7 +39,7 @@ impl Node {
         let target = client.target()?;
         let status = cluster::status(&target).await?;
         let reason = match why_needed(&status, node) {
-            None => ask_leader(&target, &status, node).await?,
+            None => target.at(&status.answered_at).connect()?.why_needed(node).await?,
             reason => reason,
         };
         let can_stop = reason.is_none();
@@ -50,16 +49,6 @@ impl Node {
         })?;
         Ok(if can_stop { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
-}
-
-/// A leader of release 0.1.5 cannot be asked, and must not keep its own upgrade from going on.
-async fn ask_leader(target: &Target, status: &StatusView, node: u64) -> Result<Option<String>, ClientError> {
-    let is_older = |other: &NodeView| other.highest_version.is_some_and(|it| it < ClusterVersion::V9.number());
-    let is_involved = |other: &&NodeView| Some(other.node) == status.leader || other.node == status.answered_by;
-    if status.nodes.iter().filter(is_involved).any(is_older) {
-        return Ok(None);
-    }
-    Ok(target.at(&status.answered_at).connect()?.why_needed(node).await?)
 }
 
 /// Why the cluster needs this node, as far as the states of the nodes show it.

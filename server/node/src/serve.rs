@@ -276,7 +276,6 @@ impl Serve {
         let cause = loop {
             verdict_proto::bounded::allow_entries(services.settings().rules.max_branches);
             data_version.record(services.cluster_version());
-            history.follow_version(services.cluster_version());
             metrics.set_leads(status.leads());
             if status.leader.is_some() && mem::replace(&mut leader, status.leader) != status.leader {
                 metrics.record_leader_change();

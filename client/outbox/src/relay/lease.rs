@@ -20,9 +20,6 @@ pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a relay looks at the lane of another one.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a lane must be unchanged before a relay that cannot work overwrites its holder. Relays of earlier releases take
-/// a recorded problem for a name, and must get the time to see it expire.
-const QUIET: Duration = EXPIRY.saturating_mul(2);
 
 pub(super) struct Lease<S> {
     pub(super) store: S,
@@ -81,7 +78,7 @@ pub(super) async fn leave_problem(
 ) -> Result<(), End> {
     let Some(state) = limited(store.state()).await? else { return Ok(()) };
     seen.take_if(|(n, _)| *n != state.n);
-    let is_quiet = seen.get_or_insert((state.n, Instant::now())).1.elapsed() >= QUIET;
+    let is_quiet = seen.get_or_insert((state.n, Instant::now())).1.elapsed() >= EXPIRY;
     let holder = Holder { name: String::new(), problem: Some(problem) };
     if (is_quiet || state.holder.is_empty()) && state.holder != holder.to_column() {
         Lease::take(store, &state, holder).await?;

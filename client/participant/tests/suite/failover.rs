@@ -25,7 +25,7 @@ async fn a_replicated_commit_is_known_and_a_lost_one_whose_number_was_reused_is_
         let database = Database::at("bank".try_into().unwrap(), &dsn, 1).unwrap();
         let findings = database.check().await.unwrap();
         let warns = |name| findings.iter().any(|it| it.setting == name && it.severity == Severity::Warning);
-        assert_eq!((warns("synchronous_standby_names"), warns("track_commit_timestamp")), (true, !has_times));
+        assert!(warns("synchronous_standby_names"));
 
         let seen = commit(&primary).await;
         let identity = database.probe().await.unwrap();

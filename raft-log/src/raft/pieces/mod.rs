@@ -109,11 +109,7 @@ impl PiecewiseLink {
             let piece = Piece::Put { label, offset: offset as u64, bytes: body.slice(offset..offset + length) };
             self.send_piece(to, piece, within)
         };
-        match self.open(Route::To(to), put(0, 0, within)).await {
-            // Release 0.1.5 takes only whole messages.
-            Err(LinkError::Refused(_)) => return self.link.call(to, kind, body.clone(), within).await,
-            reply => reply?.into_result()?,
-        };
+        self.open(Route::To(to), put(0, 0, within)).await?.into_result()?;
         let store = |offset, length, within| put(offset, length, within).map(|reply| reply?.into_result().map(drop));
         self.transfer(Route::To(to), body.len(), store).await?;
 

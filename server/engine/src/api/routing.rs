@@ -273,9 +273,6 @@ impl ApiContext {
         if let Some(date) = self.xid_date().and_then(|date| date.parse().ok()) {
             metadata.insert(wire::XID_DATE, date);
         }
-        // The SDKs of release 0.1.5 wait for these before they name branches and send origins.
-        metadata.insert(wire::BRANCH_NAMES, 1_u32.into());
-        metadata.insert(wire::VOTE_ORIGINS, 1_u32.into());
         let Some((leader, address)) = self.leader() else { return };
         metadata.insert(LEADER, leader.0.into());
         if let Ok(address) = address.parse() {

@@ -251,10 +251,8 @@ impl LeaderCall for GetRequest {
             Sight::Nothing => return Ok(bare(wire::state(protocol::State::Unknown).into(), 0)),
         }
         if status.reason.is_none() {
-            let now = api.group.now();
-            let note = api.group.read(|_, coordinator| wire::lock_wait_note(coordinator, xid, now));
-            status.lock_wait = note.as_ref().map(|note| note.why.clone()).unwrap_or_default();
-            status.words.extend(note);
+            let lock_wait = api.group.read(|_, coordinator| coordinator.lock_wait(xid).map(str::to_owned));
+            status.lock_wait = lock_wait.unwrap_or_default();
         }
         api.redact(&mut status);
         api.limit_for_participant(&mut status);

@@ -168,12 +168,6 @@ fn frozen_note(ledger: &Ledger, xid: Xid) -> Option<v1::OperatorNote> {
     })
 }
 
-/// For which lock the transaction waited at the last reading. The Java SDK of 0.1.5 finds it by its author.
-pub(crate) fn lock_wait_note(coordinator: &Coordinator, xid: Xid, now: LogTime) -> Option<v1::OperatorNote> {
-    let why = coordinator.lock_wait(xid)?.to_owned();
-    Some(v1::OperatorNote { who: "lock waits".to_owned(), why, at_ms: now.as_millis() })
-}
-
 fn operator_note_status((at, note): &(LogTime, OperatorNote)) -> v1::OperatorNote {
     v1::OperatorNote { at_ms: at.as_millis(), ..note.clone().to_wire() }
 }

@@ -144,10 +144,6 @@ impl GrpcPeers {
                     Fitness::decode(body).map_err(|error| error.to_string())
                 }
                 Ok(_) => Err("its reply is empty".to_owned()),
-                // Release 0.1.5 lacks the call, and with TLS misses a caller in it. Its rolling upgrade must be able to go on.
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    Ok(Fitness { problem: None, reached_nodes: nodes.iter().map(|node| node.0).collect() })
-                }
                 Err(status) => Err(status.message().to_owned()),
             }
         };

@@ -18,10 +18,7 @@ mod store;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::Arc,
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -31,10 +28,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 use verdict_client::{AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, LogTime, Xid};
 use verdict_engine::{History, HistoryEntry, HistoryFilter, internal::DetailedPage};
-use verdict_protocol::ClusterVersion;
 
 use self::{
-    packs::PACK_ROWS,
     queue::Queue,
     store::{Rows, Store},
 };
@@ -74,7 +69,6 @@ struct Shared {
     state: Mutex<State>,
     /// Why the writer has failed, until it works again.
     problem: Mutex<Option<String>>,
-    may_pack: AtomicBool,
     /// Allows one search at a time, because a search may read the whole database.
     search: Arc<Semaphore>,
 }
@@ -93,18 +87,12 @@ impl SledHistory {
             queue: Queue::new(),
             state: Mutex::new(State::Opening),
             problem: Mutex::new(None),
-            may_pack: AtomicBool::new(false),
             search: Arc::new(Semaphore::new(1)),
         });
         let in_writer = Arc::clone(&shared);
         let write = move || in_writer.keep_writing(&folder, limits);
         let writer = thread::Builder::new().name("history".to_owned()).spawn(write)?;
         Ok(Self { shared, writer: Mutex::new(Some(writer)) })
-    }
-
-    /// Rows are packed only when the node cannot go back to release 0.1.1, which would miss most of them.
-    pub(crate) fn follow_version(&self, cluster_version: u32) {
-        self.shared.may_pack.store(cluster_version >= ClusterVersion::V5.number(), Relaxed);
     }
 
     /// Writes the queue and closes the database.
@@ -153,7 +141,6 @@ impl Shared {
         }
         *self.state() = State::Open(store.rows());
         while let Some(batch) = self.queue.take() {
-            store.pack_rows = if self.may_pack.load(Relaxed) { PACK_ROWS } else { 1 };
             store.write(batch)?;
         }
         store.flush()

@@ -30,7 +30,7 @@ use verdict_proto::v1;
 
 use super::{
     HistoryLimits,
-    packs::{Packs, RowKey, Size},
+    packs::{PACK_ROWS, Packs, RowKey, Size},
     queue::{Batch, Progress},
 };
 
@@ -60,8 +60,6 @@ pub(super) struct Store {
     db: Db,
     rows: Rows,
     limits: HistoryLimits,
-    /// The most rows in a new pack.
-    pub(super) pack_rows: usize,
     size: Size,
     progress: Progress,
 }
@@ -130,7 +128,7 @@ impl Store {
             None => return Err(io::Error::new(io::ErrorKind::InvalidData, "the database has lost its records").into()),
         };
         let progress = Progress { index, at: LogTime::from_millis(at) };
-        Ok(Self { db, rows, limits, pack_rows: 1, size, progress })
+        Ok(Self { db, rows, limits, size, progress })
     }
 
     /// Fails unless the disk takes a write of the size of one of sled's segments.
@@ -162,7 +160,7 @@ impl Store {
             row.extend(more.encode_to_vec());
             (key, row.into())
         };
-        let added = self.rows.ended.insert(ended.into_iter().map(row).collect(), self.pack_rows)?;
+        let added = self.rows.ended.insert(ended.into_iter().map(row).collect(), PACK_ROWS)?;
         self.size = self.size + added;
         let mut last = (0, 0);
         for record in actions {

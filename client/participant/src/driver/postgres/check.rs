@@ -20,7 +20,7 @@ const SETTINGS: &str = "SELECT current_setting('server_version'), current_settin
     current_setting('default_transaction_isolation'), current_setting('lock_timeout'), \
     current_setting('idle_in_transaction_session_timeout'), current_setting('synchronous_standby_names'), \
     (SELECT count(*) FROM pg_stat_replication WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots \
-        WHERE slot_type = 'logical' AND active)), current_setting('track_commit_timestamp'), \
+        WHERE slot_type = 'logical' AND active)), \
     current_setting('verdict.durable_storage', true) = 'on' OR current_setting('neon.timeline_id', true) <> '' \
         OR to_regproc('aurora_version') IS NOT NULL";
 
@@ -72,7 +72,7 @@ fn findings(row: &Row) -> Vec<CheckResult> {
     let needs_storage = |column: usize, harm: &str| {
         let advice =
             format!("a crash {harm}: set it to on, or verdict.durable_storage if the storage is safe without it");
-        error(is(column, "off") && !is(18, "t"), &advice)
+        error(is(column, "off") && !is(17, "t"), &advice)
     };
     let prepares = number(3);
     let connections = number(4);
@@ -143,6 +143,5 @@ fn findings(row: &Row) -> Vec<CheckResult> {
         ),
         finding("idle_in_transaction_session_timeout", text(14), None),
         finding("synchronous_standby_names", text(15), warning(has_standby && is(15, ""), "the standbys are asynchronous, so a failover can lose votes: name those that may be promoted")),
-        finding("track_commit_timestamp", text(17), warning(has_standby && is(17, "off"), "with SDKs before 0.1.5, commits in the last second before a failover may need an operator: set it to on, on standbys too")),
     ]
 }

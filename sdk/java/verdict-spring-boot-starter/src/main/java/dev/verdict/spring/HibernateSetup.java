@@ -9,7 +9,6 @@ import java.util.Map;
 import java.util.Properties;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
-import java.util.stream.Stream;
 import javax.sql.DataSource;
 import org.hibernate.engine.spi.SessionImplementor;
 import org.hibernate.internal.SessionFactoryImpl;
@@ -18,10 +17,8 @@ import org.springframework.beans.factory.FactoryBean;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
-import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
-import org.springframework.transaction.TransactionManager;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 import org.springframework.util.function.SingletonSupplier;
@@ -73,7 +70,7 @@ final class HibernateSetup implements BeanPostProcessor {
         boolean isHibernates = factory.getJpaVendorAdapter() instanceof HibernateJpaVendorAdapter
                 || factory.getPersistenceProvider() instanceof HibernatePersistenceProvider;
         if (isHibernates && source != null && DataSources.isVerdicts(source)
-                && !mayHaveLocalManager(properties)) {
+                && properties.localTransactionManagers().isEmpty()) {
             factory.setJtaDataSource(source);
         }
         if (source != null && DataSources.isVerdicts(source)) {
@@ -84,15 +81,6 @@ final class HibernateSetup implements BeanPostProcessor {
             settings.put(HibernateServices.WRAPPED_POOL,
                     new WrappedPool(source, manager.get(), beans.getBean(JpaFactories.class)));
         }
-    }
-
-    /** A program of release 0.1.2 has none of these properties. Its manager cannot be made before its factory. */
-    private boolean mayHaveLocalManager(VerdictProperties properties) {
-        return !properties.localTransactionManagers().isEmpty()
-                || properties.compatibility() == null && properties.nonTransactionalDataSources().isEmpty()
-                && Stream.of(beans.getBeanNamesForType(TransactionManager.class, true, false))
-                        .map(name -> beans.getType(name, false))
-                        .anyMatch(type -> type != null && type.isAssignableFrom(JpaTransactionManager.class));
     }
 
     @SuppressWarnings("unchecked")
