@@ -13,19 +13,6 @@ done
 get() { "${kubectl[@]}" get "${@:2}" --output "jsonpath=$1"; }
 report() { [ "$1" = "$reported" ] || echo "$1"; reported=$1; }
 
-check_history() {
-    local found selector since
-    found=$(get '{.metadata.namespace} {.data.guardedSince}' configmap "$release")
-    read -r namespace since <<<"$found"
-    [ -n "$since" ] || fail "$release has chart 0.1.0: upgrade it first."
-    [ "$since" != 1 ] || return 0
-    selector="owner=helm,name=$release,version<$since"
-    found=$(get '{.items[*].metadata.name}' secrets --selector "$selector")
-    [ -z "$found" ] || fail "A rollback to chart 0.1.0 would restart pods although others are down." \
-        "Delete its revisions from Helm's history, then run this again:" \
-        "  ${kubectl[*]} delete secrets --selector '$selector'"
-}
-
 # Unlike a deletion, an eviction obeys the disruption budget, which also counts the drain of a machine at the same moment.
 evict() {
     local reply
@@ -41,16 +28,15 @@ END
 }
 
 set_fields='{.metadata.generation},{.status.observedGeneration},{.status.updateRevision},'
-set_fields+='{.spec.ordinals.start},{.spec.replicas},{.status.availableReplicas},{.spec.updateStrategy.type}'
+set_fields+='{.spec.ordinals.start},{.spec.replicas},{.status.availableReplicas}'
 pod_fields='{range .items[*]}{.metadata.name},{.metadata.uid},{.metadata.labels.controller-revision-hash},'
 pod_fields+='{.status.conditions[?(@.type=="Ready")].status},{.metadata.deletionTimestamp}{"\n"}{end}'
 
 advance() {
-    local found generation observed wanted first replicas available strategy node uid revision ready deleted
+    local found generation observed wanted first replicas available node uid revision ready deleted
     local unready=() next=()
     found=$(get "$set_fields" statefulset "$release")
-    IFS=, read -r generation observed wanted first replicas available strategy <<<"$found"
-    [ "$strategy" = OnDelete ] || fail "Leaving chart 0.1.0 takes two upgrades. Repeat your helm upgrade, then run this again."
+    IFS=, read -r generation observed wanted first replicas available <<<"$found"
     [ "$generation" = "$observed" ] || { report "waiting for Kubernetes to notice the change" && return; }
 
     found=$(get "$pod_fields" pods --selector "app.kubernetes.io/name=verdict,app.kubernetes.io/instance=$release")
@@ -78,7 +64,7 @@ advance() {
     fi
 }
 
-check_history
+namespace=$(get '{.metadata.namespace}' statefulset "$release")
 while true; do
     advance
     sleep 1

@@ -75,20 +75,6 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{- /* The first revision of the release that chart 0.1.0 has not made. Nothing can check a rollback to an earlier one. */}}
-{{- define "verdict.guardedSince" -}}
-{{- lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "guardedSince" .Release.Revision }}
-{{- end }}
-
-{{- /* The latest revision of chart 0.1.0 in Helm's history. Empty if there is none. */}}
-{{- define "verdict.unguarded" -}}
-{{- $found := "" }}
-{{- range untilStep 1 (include "verdict.guardedSince" . | int) 1 }}
-  {{- if lookup "v1" "Secret" $.Release.Namespace (printf "sh.helm.release.v1.%s.v%d" $.Release.Name .) }}{{ $found = . }}{{ end }}
-{{- end }}
-{{- $found }}
-{{- end }}
-
 {{- /* Until when empty pods form a new cluster, in seconds since 1970. */}}
 {{- define "verdict.formUntil" -}}
 {{- if .Values.members }}0

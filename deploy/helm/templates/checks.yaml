@@ -26,9 +26,6 @@
 {{- end }}
 
 {{- if and $installed (ne (dig "data" "members" "" $installed) (include "verdict.members" .)) }}
-  {{- with include "verdict.unguarded" . }}
-    {{- fail (printf "a rollback to revision %s, of chart 0.1.0, would undo this change of members: upgrade without it and run restart.sh first" .) }}
-  {{- end }}
   {{- /* A node that was removed, or never added, is not ready. */}}
   {{- $kept := include "verdict.nodes" . | fromJsonArray | toStrings }}
   {{- range $node := dig "data" "members" (untilStep 1 (add1 .Values.founders | int) 1 | toJson) $installed | fromJsonArray | toStrings }}

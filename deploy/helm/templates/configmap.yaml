@@ -6,7 +6,10 @@ metadata:
 data:
   founders: {{ quote .Values.founders }}
   formUntil: {{ include "verdict.formUntil" . | quote }}
-  guardedSince: {{ include "verdict.guardedSince" . | quote }}
+  {{- with lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "guardedSince" "" }}
+  # The chart of release 0.2.0 refuses a rollback to itself if this value has changed.
+  guardedSince: {{ quote . }}
+  {{- end }}
   {{- with (.Values.restore).path }}
   restore: {{ quote . }}
   {{- end }}

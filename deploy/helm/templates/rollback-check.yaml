@@ -21,12 +21,9 @@ spec:
         - |
           refuse() { echo "$1: roll back to the deployed revision, then upgrade with the earlier image or config" >&2; exit 1; }
           [ "$MEMBERS" = {{ include "verdict.members" . | quote }} ] || refuse "the members have changed since that revision"
-          [ "$SINCE" = {{ include "verdict.guardedSince" . | quote }} ] || refuse "chart 0.1.0 was installed in between"
       env:
-        {{- range $name, $key := dict "MEMBERS" "members" "SINCE" "guardedSince" }}
-        - name: {{ $name }}
+        - name: MEMBERS
           valueFrom:
-            configMapKeyRef: { name: {{ quote $.Release.Name }}, key: {{ $key }}, optional: true }
-        {{- end }}
+            configMapKeyRef: { name: {{ quote .Release.Name }}, key: members, optional: true }
       resources:
         limits: { cpu: 100m, memory: 32Mi }

@@ -13,15 +13,7 @@ spec:
   # The first pod cannot become ready alone.
   podManagementPolicy: Parallel
   # With Parallel, a rolling update deletes a pod although another is down. restart.sh replaces the pods instead.
-  {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-  {{- if and $installed (or (include "verdict.unguarded" .) (eq (dig "spec" "updateStrategy" "rollingUpdate" "partition" -1 $installed | int) 0)) }}
-  # Chart 0.1.0 left a default partition, which OnDelete forbids and a server-side apply cannot remove before it owns it.
-  # So this upgrade sets one that no pod reaches, and a later one removes it. Until then even an evicted pod returns
-  # unchanged, so a rollback to 0.1.0 has none to replace.
-  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 99999 } }
-  {{- else }}
   updateStrategy: { type: OnDelete }
-  {{- end }}
   minReadySeconds: 10
   selector:
     matchLabels: {{ include "verdict.labels" . }}
@@ -78,18 +70,6 @@ spec:
       containers:
         - name: verdict
           {{- include "verdict.container" . | nindent 10 }}
-          {{- if not .Values.tlsSecret }}
-          # An image of release 0.1.2 refuses the variable. The trial has no configuration, so it starts no node.
-          command:
-            - sh
-            - -c
-            - |
-              case `env -i PATH="$PATH" VERDICT_HTTP_HOSTS=trial verdict serve --config /dev/null 2>&1` in
-              *"http_hosts: unknown key"*) unset VERDICT_HTTP_HOSTS ;;
-              esac
-              exec verdict "$@"
-            - verdict
-          {{- end }}
           args: [serve, --config, /etc/verdict/config/node-$(NODE).toml]
           env:
             {{- include "verdict.env" . | nindent 12 }}
