@@ -1,15 +1,16 @@
-"""gRPC calls by a descriptor set, as a client that was generated from it makes them."""
+"""gRPC calls by a descriptor set, as a client that was generated from it makes them, and pages over HTTP."""
 
 import functools
 import subprocess
 import sys
 import tempfile
+import urllib.request
 from pathlib import Path
 from typing import Any
 
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
-from machine import PATIENCE_SECONDS
+from machine import PATIENCE_SECONDS, Machine
 
 
 @functools.cache
@@ -47,6 +48,12 @@ class Api:
             if found.server_streaming:
                 return list(channel.unary_stream(path, None, parse)(request, seconds, metadata))
             return channel.unary_unary(path, None, parse)(request, seconds, metadata)
+
+
+def fetch(machine: Machine, node: int, path: str) -> str:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{machine.address(f'http-{node}')}{path}", timeout=PATIENCE_SECONDS) as reply:
+        return str(reply.read().decode())
 
 
 def enum_name(message: Any, field: str) -> str:

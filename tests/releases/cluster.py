@@ -20,9 +20,9 @@ NODES = (1, 2, 3)
 # The former members of a recorded cluster: one left before its snapshot, and one after it.
 RETIRED = {"snapshot": 4, "log": 5}
 WALLETS = ("wallet", "late")
-CURRENT_VERSION = 9
+CURRENT_VERSION = 10
 # The first leader converts older data to this version.
-LOWEST_SERVED_VERSION = 8
+LOWEST_SERVED_VERSION = 9
 FREQUENT_SNAPSHOTS = {"VERDICT_LOG__SNAPSHOT_EVERY": "20", "VERDICT_LOG__KEEP_ENTRIES": "2"}
 REPEATABLE = (grpc.StatusCode.UNAVAILABLE,)
 ADVICE_TO_DISCARD = re.compile(

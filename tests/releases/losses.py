@@ -64,6 +64,12 @@ def lose_commit(cluster: Cluster, part: str, xid: bytes) -> None:
         cluster.restart()
 
 
+def repair_commit(cluster: Cluster, part: str, note: dict[str, str]) -> None:
+    """Records the repair of the commit that the database of this part has lost."""
+    (lost,) = list_losses(cluster, DATABASES[part].name)
+    cluster.call("Doctor/RecordRepair", xid=lost.xid, revision=lost.revision, note=note)
+
+
 def former_server_answer(cluster: Cluster) -> str:
     branches = [vote(DATABASES["log"].name)]
     return str(cluster.call("Transactions/Commit", xid=cluster.machine.new_xid(), branches=branches).reason.source_code)

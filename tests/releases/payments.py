@@ -11,11 +11,20 @@ TABLE = """
 action = "http://127.0.0.1:7503/charges"
 undo = "DELETE http://127.0.0.1:7503/charges/{id}"
 """
+NOTICES_TABLE = """
+[web.notices]
+action = "http://127.0.0.1:7503/notices"
+undo = "none"
+"""
 
 
 def payment_variables(machine: Machine) -> dict[str, str]:
     url = f"http://{machine.address('payments')}/charges"
     return {"VERDICT_WEB__PAYMENTS__ACTION": url, "VERDICT_WEB__PAYMENTS__UNDO": f"DELETE {url}/{{id}}"}
+
+
+def notice_variables(machine: Machine) -> dict[str, str]:
+    return {"VERDICT_WEB__NOTICES__ACTION": f"http://{machine.address('payments')}/notices"}
 
 
 def serve_payments(machine: Machine) -> set[str]:

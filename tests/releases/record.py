@@ -7,7 +7,7 @@ from pathlib import Path
 import rust_examples
 import spring_properties
 import surface
-from api import compile_descriptors
+from api import compile_descriptors, fetch
 from backups import restored_answers
 from build import build, cargo, check_out
 from cluster import Cluster
@@ -35,7 +35,7 @@ def record_answers(machine: Machine, release: Release, binary: Path) -> None:
     cluster.start()
     release.write("answers", cluster.answers())
     if not release.is_first:
-        release.write("openapi", json.loads(surface.fetch(machine, 1, "/openapi.json")))
+        release.write("openapi", json.loads(fetch(machine, 1, "/openapi.json")))
     cluster.finish_work()
     release.write("results", cluster.results())
     if not release.is_first:

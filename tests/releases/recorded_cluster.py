@@ -4,19 +4,21 @@ import re
 from pathlib import Path
 from typing import Any
 
+import claims
 import grpc
 import identities
 import losses
+from api import fetch
 from cluster import NODES, RETIRED, WALLETS, Cluster, debit
 from google.protobuf.json_format import MessageToDict
 from machine import Machine, wait_for
-from payments import payment_variables, serve_payments
+from payments import notice_variables, payment_variables, serve_payments
 from release import Release
 from transfers import check_transfers, disconnect_databases, restore_transfers
 from workload import NOTE, declined_saga, refused_saga
 
 # These depend on the moment of the call, and are not stored.
-VOLATILE = {"ageMs", "lastError", "failedAttempts", "nextAttemptMs", "called"}
+VOLATILE = {"ageMs", "lastError", "errorKind", "failedAttempts", "nextAttemptMs", "called", "unchecked"}
 LONG_SAGAS = ("to approve", "to reject", "with a timer", "with dropped results")
 
 
@@ -43,6 +45,8 @@ class RecordedCluster(Cluster):
         if not release.is_early:
             self.copied = set(NODES)
             self.variables |= {**payment_variables(machine), "VERDICT_JOIN": ",".join(self.addresses.values())}
+        if release.has_version_9:
+            self.variables |= notice_variables(machine)
 
     def answer(self, method: str, **fields: Any) -> Any:
         try:
@@ -64,6 +68,8 @@ class RecordedCluster(Cluster):
             answers |= self._history_answers(history_at)
         if self.release.has_version_8:
             answers["vote of a former server"] = losses.former_server_answer(self)
+        if self.release.has_version_9:
+            answers["points"] = self._point_times()
         return answers if self.release.is_early else answers | self._member_answers()
 
     def ledger_answers(self) -> dict[str, Any]:
@@ -75,6 +81,8 @@ class RecordedCluster(Cluster):
             answers["parked"] = self.answer("WebSteps/ListParked").get("steps")
         if self.release.has_version_8:
             answers["losses"] = self.answer("Doctor/ListLosses", limit=100)
+        if self.release.has_version_9:
+            answers["repaired losses"] = self.answer("Doctor/ListLosses", limit=100, with_confirmed=True)
         return answers if self.release.is_first else answers | self._operator_answers()
 
     def key_answers(self) -> dict[str, Any]:
@@ -98,7 +106,17 @@ class RecordedCluster(Cluster):
                 rewritten = declined_saga(new_xid(), key, sort_keys=True, indent=1)
                 answers[f"equal JSON {key}"] = ask("Sagas/Run", **rewritten)
                 answers[f"other JSON {key}"] = ask("Sagas/Run", **declined_saga(new_xid(), key, cents=2))
+            if self.release.has_version_9:
+                answers |= claims.repeat_claims(ask, part, new_xid)
         return answers
+
+    def _point_times(self) -> list[str]:
+        """Only the metrics show these facts."""
+        exposition = fetch(self.machine, self.leader(), "/metrics")
+        pattern = r'(?m)^verdict_database_last_\w+_timestamp_seconds\{.*"accounts".*$'
+        times = sorted(re.findall(pattern, exposition))
+        assert len(times) == 2, f"the metrics lack the last point or the last dump: {times}"
+        return times
 
     def _member_answers(self) -> dict[str, Any]:
         nodes = self.call("Operator/ClusterStatus").nodes
@@ -160,6 +178,8 @@ class RecordedCluster(Cluster):
             if self.release.has_version_6:
                 done = {"number": 2, "settlement": "DONE"}
                 self.call("Operator/Resolve", xid=self.xids[f"{part} saga parked"], word=NOTE, force=True, branch=done)
+            if self.release.has_version_9:
+                claims.take_held_key(self, part)
         branches = [debit(1, "wallet", "new"), debit(2, "late", "new")]
         self.xids["new"] = self.call("Transactions/Commit", xid=self.machine.new_xid(), branches=branches).xid
 

@@ -17,7 +17,7 @@ VERSIONS = ROOT / "docs/upgrading.md"
 RECORDED_AT = 1_704_067_200
 OPENED_AT = RECORDED_AT + 2 * 3600
 # A program that follows the manual of this release, or of a later one, keeps working.
-OLDEST_RELEASE_FOR_PROGRAMS = "0.1.5"
+OLDEST_RELEASE_FOR_PROGRAMS = "0.2.0"
 
 
 def version_numbers(version: str) -> list[int]:
@@ -65,6 +65,11 @@ class Release:
         return self.has_version_7 and self.version != "0.1.4"
 
     @property
+    def has_version_9(self) -> bool:
+        """Its keys remember their work. It keeps facts, and records markers, repairs and the state of services."""
+        return self.has_version_8 and self.version != "0.1.5"
+
+    @property
     def has_supported_programs(self) -> bool:
         return version_numbers(self.version) >= version_numbers(OLDEST_RELEASE_FOR_PROGRAMS)
 
@@ -107,8 +112,8 @@ def select_for_run(releases: list[Release]) -> list[Release]:
     return releases if FULL or len(releases) < 2 else [releases[0], releases[-1]]
 
 
-NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5")]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = NAMED
+NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", "0.2.0")]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = NAMED
 # From the oldest to the newest.
 RELEASES = sorted(
     {*NAMED, *(Release(folder.name) for folder in HERE.glob("fixtures/*"))},

@@ -2,15 +2,15 @@
 
 import json
 import re
-import urllib.request
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from api import fetch
 from cluster import WALLETS
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
-from machine import PATIENCE_SECONDS, Machine, kill, wait_for
+from machine import Machine, kill, wait_for
 from recorded_cluster import RecordedCluster
 
 
@@ -70,12 +70,6 @@ def openapi_facts(document: Any) -> set[str]:
             yield f"{path} = {value}"
 
     return {fact for part in ("paths", "components") for fact in describe(part, document[part], ())}
-
-
-def fetch(machine: Machine, node: int, path: str) -> str:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{machine.address(f'http-{node}')}{path}", timeout=PATIENCE_SECONDS) as reply:
-        return str(reply.read().decode())
 
 
 def scrape(cluster: RecordedCluster) -> str:

@@ -7,7 +7,7 @@ import json
 import unittest
 
 import surface
-from api import compile_descriptors
+from api import compile_descriptors, fetch
 from cluster import Cluster
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from machine import BINARY, ROOT, Machine
@@ -58,7 +58,7 @@ class Interfaces(unittest.TestCase):
 
     def test_openapi(self):
         self.start_one_node(LATER_RELEASES[-1])
-        today = surface.openapi_facts(json.loads(surface.fetch(self.machine, 1, "/openapi.json")))
+        today = surface.openapi_facts(json.loads(fetch(self.machine, 1, "/openapi.json")))
         for release in LATER_RELEASES:
             self.assertEqual(sorted(surface.openapi_facts(release.read("openapi")) - today), [], release)
 

@@ -32,9 +32,6 @@ class Programs(unittest.TestCase):
                 run = ["participant", "run", "--kind=seats", "--database=seats.db", "--listen", seats]
                 machine.serve("seats", BINARY, *run, env=cluster.client_variables())
                 booking = [sys.executable, "sdk/python/example/booking.py"]
-                # The upgrade step for a program that reads the decision after the block.
-                example, report = machine.folder / booking[1], '        print("booked"'
-                example.write_text(example.read_text().replace(report, f"            booking.commit()\n{report}"))
                 for service in ("rooms", "purse"):
                     machine.start(service, *booking, service, env=cluster.client_variables())
                 self.run_typescript(machine, cluster.client_variables())

@@ -12,7 +12,7 @@ import verdict
 from build import build, check_out
 from cluster import CURRENT_VERSION, FREQUENT_SNAPSHOTS, LOWEST_SERVED_VERSION, NODES, WALLETS, Cluster, debit
 from machine import BINARY, FULL, PATIENCE_SECONDS, Machine, stop, wait_for
-from release import FIFTH, LATER_RELEASES, SECOND, SIXTH
+from release import LATER_RELEASES, SECOND, SEVENTH, SIXTH
 
 NEW = BINARY
 # Without 0.1.0, whose messages have another format.
@@ -98,7 +98,7 @@ def form(machine, release, *programs, variables=()):
 class Rolling(unittest.TestCase):
     """From the last release."""
 
-    release = SIXTH
+    release = SEVENTH
 
     @classmethod
     def setUpClass(cls):
@@ -203,7 +203,7 @@ class FromOlderReleases(unittest.TestCase):
                 stop(cluster.running.pop(1))
                 cluster.start(1, binary=NEW)
                 new = cluster.running.pop(1)
-                wait_for("the new node names the cause", lambda: "a program before 0.1.5" in machine.log("node-1"))
+                wait_for("the new node names the cause", lambda: "a program before 0.2.0" in machine.log("node-1"))
                 for _ in range(3):
                     cluster.lead(5 - cluster.leader())
                     load.proceed()
@@ -214,7 +214,7 @@ class FromOlderReleases(unittest.TestCase):
                 cluster.start(leader, binary=old)
                 load.proceed()
                 self.assertNotRegex(
-                    machine.log("node-1").split("a program before 0.1.5", 1)[1], "became leader|converted"
+                    machine.log("node-1").split("a program before 0.2.0", 1)[1], "became leader|converted"
                 )
 
                 stop(new)
@@ -236,12 +236,12 @@ class FromOlderReleases(unittest.TestCase):
                 self.assertEqual(cluster.versions(), {LOWEST_SERVED_VERSION})
 
     def test_an_election_converts_nothing_while_a_node_serves_the_old_version(self):
-        """The owner has replaced all programs by those of 0.1.5, and has forgotten to raise the cluster version."""
+        """The owner has replaced all programs by those of 0.2.0, and has forgotten to raise the cluster version."""
         with Machine() as machine:
-            cluster = form(machine, FIFTH, *[released_program(FIFTH)] * 3)
+            cluster = form(machine, SIXTH, *[released_program(SIXTH)] * 3)
             for node in NODES:
                 stop(cluster.running.pop(node))
-            cluster.start(binary=released_program(SIXTH))
+            cluster.start(binary=released_program(SEVENTH))
             load = Load(cluster)
             load.proceed()
             self.assertIn("run `verdict cluster upgrade` before", cluster.attempt("doctor").stdout)
@@ -255,7 +255,7 @@ class FromOlderReleases(unittest.TestCase):
 
             wait_for("the new node has led", has_led)
             load.proceed()
-            self.assertEqual(cluster.versions(), {FIFTH.cluster_version})
+            self.assertEqual(cluster.versions(), {SIXTH.cluster_version})
             cluster.run("cluster", "upgrade")
             cluster.lead(3)
             load.finish()

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import claims
 import grpc
 import identities
 import losses
@@ -106,8 +107,11 @@ class Workload:
             # A node with `join` founds no cluster, so the key comes after the first start.
             cluster.catch_up()
             references = 'references = "payload"\n' if release.has_version_8 else ""
-            cluster.configure(f'join = ["127.0.0.1:7401"]\n{tables}{payments.TABLE}{references}')
+            notices = payments.NOTICES_TABLE if release.has_version_9 else ""
+            cluster.configure(f'join = ["127.0.0.1:7401"]\n{tables}{payments.TABLE}{references}{notices}')
             cluster.variables |= payments.payment_variables(self.machine)
+            if release.has_version_9:
+                cluster.variables |= payments.notice_variables(self.machine)
             cluster.variables["VERDICT_JOIN"] = ",".join(cluster.addresses.values())
             payments.serve_payments(self.machine)
             cluster.restart()
@@ -213,6 +217,10 @@ class Workload:
             identities.record_identities(self.cluster, part)
         if self.cluster.release.has_version_8:
             losses.lose_commit(self.cluster, part, self.xid(f"{part} lost"))
+        if self.cluster.release.has_version_9:
+            self.add_claims(part)
+            self.add_point(part)
+            self.add_repairs(part)
 
     def add_sagas(self, part: str) -> None:
         for kind, state, resource, step in [
@@ -296,6 +304,22 @@ class Workload:
         reason = self.cluster.call("Transactions/Get", xid=self.xid(name)).reason
         assert reason.text.startswith("step 2 (payments) refused: "), reason
 
+    def add_claims(self, part: str) -> None:
+        if part == "snapshot":
+            self.cluster.run("resource", "add", "notices", "web")
+        claims.record_claims(self.cluster, part, self.xid)
+
+    def add_point(self, part: str) -> None:
+        """The ledger keeps the latest point of each kind as a fact, so each part has a kind of its own."""
+        kind = "DUMPS" if part == "snapshot" else "LOGS"
+        self.cluster.call("Points/RecordPoint", name=part, resources=["accounts"], kind=kind, **NOTE)
+
+    def add_repairs(self, part: str) -> None:
+        """The log repairs the loss in the snapshot. Its own loss stays unrepaired."""
+        self.cluster.call("Doctor/RecordRepair", service="wallet", note=NOTE)
+        if part == "log":
+            losses.repair_commit(self.cluster, "snapshot", NOTE)
+
     def add_bulk(self) -> None:
         """Commits with keys, all in one bucket. Each twentieth gets a name, so that the tests look it up."""
         self.cluster.restart(later_seconds=self.seconds_to_next_bucket())
@@ -336,6 +360,7 @@ class Workload:
         later = ["sealed-keys-", "sealed-outcomes-"] if self.cluster.release.has_version_6 else []
         later += ["identities-at-"] if self.cluster.release.has_version_7 else []
         later += ["servers-at-", "losses-"] if self.cluster.release.has_version_8 else []
+        later += ["facts-", "markers-at-", "services-at-"] if self.cluster.release.has_version_9 else []
         for folder in (self.machine.folder / f"node-{node}" for node in NODES):
             for section in ("open-part-", "remarks-part-", "raft.retired-", *later):
                 assert any(folder.glob(f"section-{section}*")), f"the snapshot of {folder.name} has no {section}"
