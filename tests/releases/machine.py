@@ -13,15 +13,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from rig import BINARY as BINARY
+from rig import ROOT as ROOT
 from rig import processes, waits
 from rig.ports import is_listening
 from rig.servers import Server
-from rig.tiers import IS_FULL
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
-FULL = IS_FULL
 PATIENCE_SECONDS = waits.LIMIT
 wait_for = functools.partial(waits.wait_for, seconds=PATIENCE_SECONDS)
 stop = functools.partial(processes.stop, seconds=PATIENCE_SECONDS)

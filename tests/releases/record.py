@@ -26,7 +26,7 @@ PROGRAMS = [
     "docs/any-language.md",
     # The test of examples/python, and what it imports.
     "examples/python/tests/test_examples.py",
-    "tests/support/testkit.py",
+    "tests/support/**/*.py",
 ]
 
 

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from machine import FULL, HERE, ROOT
+from machine import HERE, ROOT
+from rig.tiers import IS_FULL
 
 VERSIONS = ROOT / "docs/upgrading.md"
 # No retention may exceed a year. So the nodes of a fixture always run on 1 January 2024, and it does not age.
@@ -109,7 +110,7 @@ class Release:
 
 def select_for_run(releases: list[Release]) -> list[Release]:
     """The oldest and the newest, so that a test takes no longer with each release. A full run takes all."""
-    return releases if FULL or len(releases) < 2 else [releases[0], releases[-1]]
+    return releases if IS_FULL or len(releases) < 2 else [releases[0], releases[-1]]
 
 
 NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", "0.2.0")]

@@ -9,9 +9,11 @@ from itertools import product
 import surface
 from backups import restored_answers
 from cluster import ADVICE_TO_DISCARD, CURRENT_VERSION, FREQUENT_SNAPSHOTS, LOWEST_SERVED_VERSION, NODES
-from machine import BINARY, FULL, PATIENCE_SECONDS, ROOT, Machine, kill, wait_for
+from machine import PATIENCE_SECONDS, ROOT, Machine, kill, wait_for
 from recorded_cluster import RecordedCluster
 from release import LATER_RELEASES, OPENED_AT, RECENT_RELEASES, RELEASES, RELEASES_FROM_VERSION_6, select_for_run
+from rig import BINARY
+from rig.tiers import IS_FULL
 
 
 def hashes(folder):
@@ -72,7 +74,7 @@ class Clusters(unittest.TestCase):
 
     def test_a_killed_conversion_and_a_killed_upgrade_can_be_repeated(self):
         releases = [release for release in RELEASES if release.cluster_version < CURRENT_VERSION]
-        for release, seed in product(releases, range(12 if FULL else 1)):
+        for release, seed in product(releases, range(12 if IS_FULL else 1)):
             with self.subTest(release=release.version, seed=seed), Machine(OPENED_AT) as machine:
                 cluster, chance = RecordedCluster(machine, release, BINARY), random.Random(seed)
                 cluster.variables["VERDICT_LOG__SNAPSHOT_EVERY"] = chance.choice(["1", "3", "20000"])
@@ -96,7 +98,7 @@ class Clusters(unittest.TestCase):
         """Node 3 has the shortest log, so the other running node leads. Only node 1 has the last entry."""
         tails = [(1, "UNKNOWN"), (2, "ENDED ABORTED")]
         for number, release in enumerate(select_for_run(RELEASES)):
-            for absent, tail in tails if FULL else [tails[number % 2]]:
+            for absent, tail in tails if IS_FULL else [tails[number % 2]]:
                 with self.subTest(release=release.version, absent=absent), Machine(OPENED_AT) as machine:
                     cluster = RecordedCluster(machine, release, BINARY)
                     cluster.variables |= FREQUENT_SNAPSHOTS

@@ -10,8 +10,9 @@ import surface
 from api import compile_descriptors, fetch
 from cluster import Cluster
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
-from machine import BINARY, ROOT, Machine
+from machine import ROOT, Machine
 from release import FIRST, LATER_RELEASES, RELEASES
+from rig import BINARY
 
 
 def named(items, name):

@@ -7,8 +7,10 @@ import unittest
 from pathlib import Path
 
 from cluster import Cluster
-from machine import BINARY, FULL, ROOT, Machine
+from machine import ROOT, Machine
 from release import RELEASES_WITH_PROGRAMS, select_for_run
+from rig import BINARY
+from rig.tiers import IS_FULL
 
 TYPESCRIPT = ROOT / "sdk/typescript"
 
@@ -58,7 +60,8 @@ class Programs(unittest.TestCase):
                 protos = machine.folder / "proto/proto"
                 (protos / "verdict/__init__.py").touch()
                 script = machine.folder / "examples/python/tests/test_examples.py"
-                printed = machine.run(sys.executable, script, BINARY, env={"PYTHONPATH": str(protos)})
+                variables = {"PYTHONPATH": f"{protos}:{machine.folder}/tests/support"}
+                printed = machine.run(sys.executable, script, BINARY, env=variables)
                 self.assertIn(": ok", printed)
 
     def test_the_example_of_go_compiles(self):
@@ -69,7 +72,7 @@ class Programs(unittest.TestCase):
                 # The tests of the SDK compile and run today's example.
                 if example == read_go_example(ROOT):
                     continue
-                if not FULL:
+                if not IS_FULL:
                     self.skipTest("builds the SDK's dependencies: set VERDICT_TEST_FULL=1")
                 (machine.folder / "main.go").write_text(example)
                 build = ["go", "build", "-o", machine.folder / "example", machine.folder / "main.go"]

@@ -11,8 +11,10 @@ from pathlib import Path
 import verdict
 from build import build, check_out
 from cluster import CURRENT_VERSION, FREQUENT_SNAPSHOTS, LOWEST_SERVED_VERSION, NODES, WALLETS, Cluster, debit
-from machine import BINARY, FULL, PATIENCE_SECONDS, Machine, stop, wait_for
+from machine import PATIENCE_SECONDS, Machine, stop, wait_for
 from release import LATER_RELEASES, SECOND, SEVENTH, SIXTH
+from rig import BINARY
+from rig.tiers import only_in_full
 
 NEW = BINARY
 # Without 0.1.0, whose messages have another format.
@@ -94,7 +96,7 @@ def form(machine, release, *programs, variables=()):
     return cluster
 
 
-@unittest.skipUnless(FULL, "needs the released program: set VERDICT_TEST_FULL=1")
+@only_in_full
 class Rolling(unittest.TestCase):
     """From the last release."""
 
@@ -185,7 +187,7 @@ class Rolling(unittest.TestCase):
             self.assertEqual(cluster.versions(), {CURRENT_VERSION})
 
 
-@unittest.skipUnless(FULL, "needs the released programs: set VERDICT_TEST_FULL=1")
+@only_in_full
 class FromOlderReleases(unittest.TestCase):
     """Today's program does not serve their cluster versions. A node that gets it by mistake must do no harm."""
 

@@ -14,8 +14,9 @@ import pymysql
 import verdict
 from api import Api, enum_name
 from databases import Mariadb, Postgres, Sqlite
-from machine import BINARY, HERE, PATIENCE_SECONDS, Machine, kill, stop, wait_for
+from machine import HERE, PATIENCE_SECONDS, Machine, kill, stop, wait_for
 from release import LATER_RELEASES, RELEASES, select_for_run
+from rig import BINARY
 from surface import json_facts
 from tables import EVENTS, configure_relay, list_events, start_broker
 
