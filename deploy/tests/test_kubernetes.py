@@ -14,16 +14,19 @@ from rig import ROOT
 from rig.tiers import only_in_full
 
 FOLDER = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory()))
-CHART, RELEASED = ROOT / "deploy/helm", FOLDER / "deploy/helm"
+CHART = ROOT / "deploy/helm"
+# The charts of the releases 0.2.0 and 0.1.2, by their commits. The older one shows that the trials find its faults.
+RELEASED, UNSAFE = FOLDER / "7981ca6f", FOLDER / "74d4b98"
 plane = unittest.enterModuleContext(ControlPlane(FOLDER))
 namespaces = (f"test-{number}" for number in itertools.count())
 
 
 @only_in_full
 def setUpModule():
-    # The commit of release 0.1.2, which has chart 0.1.0.
-    run("git", "archive", f"--output={FOLDER}/released.tar", "74d4b98", "deploy/helm", cwd=ROOT)
-    run("tar", "-xf", "released.tar", cwd=FOLDER)
+    for chart in (RELEASED, UNSAFE):
+        chart.mkdir()
+        run("git", "archive", f"--output={chart}.tar", f"{chart.name}:deploy/helm", cwd=ROOT)
+        run("tar", "-xf", f"{chart}.tar", cwd=chart)
     plane.start()
 
 
@@ -123,9 +126,9 @@ class Release:
             print(self.output())
 
 
-def lost_by_upgrade(chart, *flags):
-    """The ready pods that an upgrade of the released chart deletes while another is down."""
-    release = Release(RELEASED, *flags)
+def lost_by_upgrade(installed, chart, *flags):
+    """The ready pods that an upgrade deletes while another is down."""
+    release = Release(installed, *flags)
     release.set_ready(False, 1)
     before = release.settle()
     for image in ("verdict:2", "verdict:3"):
@@ -147,15 +150,15 @@ def lost_by_rollback(chart):
 
 
 class Updates(unittest.TestCase):
-    def test_the_released_chart_loses_the_majority_in_both_trials(self):
-        self.assertEqual(lost_by_upgrade(RELEASED), {3})
-        self.assertLessEqual({4, 5}, lost_by_rollback(RELEASED)[0])
+    def test_the_unsafe_chart_loses_the_majority_in_both_trials(self):
+        self.assertEqual(lost_by_upgrade(UNSAFE, UNSAFE), {3})
+        self.assertLessEqual({4, 5}, lost_by_rollback(UNSAFE)[0])
 
     def test_an_upgrade_deletes_no_pod_while_one_is_down(self):
         # Helm 3 patches on the client's side.
         for flag in ("--server-side=true", "--server-side=false"):
             with self.subTest(flag):
-                self.assertEqual(lost_by_upgrade(CHART, flag), set())
+                self.assertEqual(lost_by_upgrade(RELEASED, CHART, flag), set())
 
     def test_a_rollback_across_a_change_of_members_is_refused(self):
         lost, release = lost_by_rollback(CHART)
@@ -213,33 +216,15 @@ class Updates(unittest.TestCase):
         release.expect("ready: shop-1", 2)
         release.script.kill()
 
-    def test_no_pod_changes_while_a_rollback_to_the_released_chart_is_possible(self):
+    def test_no_pod_changes_in_an_upgrade_of_the_released_chart_or_a_rollback_to_it(self):
         release = Release(RELEASED)
         release.set_ready(False, 1)
+        before = release.settle()
         for _ in range(2):
             release.upgrade("image=verdict:2")
-        release.settle()
-        plane.call("DELETE", f"{release.api}/pods/shop-3")
-        release.settle()
-        release.set_ready(True, 3)
-        before = release.settle()
-        self.assertEqual(release.images(), {1: 1, 2: 1, 3: 1})
+        self.assertEqual(release.settle(), before)
         self.assertTrue(release.roll_back(1))
-        self.assertEqual(release.settle(), before)
-
-        release.upgrade("image=verdict:2")
-        self.assertIn("would undo this change", release.upgrade("members.last=3", fails=True))
-        release.restart()
-        self.assertEqual(release.script.wait(120), 1)
-        self.assertEqual(release.settle(), before)
-        run("sh", "-c", release.output().splitlines()[-1], env=plane.variables)
-        self.assertFalse(release.roll_back(1) or release.roll_back(4))
-        release.restart()
-        release.expect("Repeat your helm upgrade, then run this again.", 1, 1, 1)
-        release.upgrade("members.last=3")
-        release.restart()
-        release.expect("ready: shop-1", 2, 1, 1)
-        release.script.kill()
+        self.assertEqual((release.settle(), release.images()), (before, {1: 1, 2: 1, 3: 1}))
 
     def test_the_volume_of_the_backup_outlives_the_release_and_serves_a_restore(self):
         release = Release(RELEASED)
