@@ -4,12 +4,15 @@ Usage: python test_overload.py PATH_OF_THE_VERDICT_BINARY
 """
 
 import contextlib
+import sys
 import time
 import unittest
 import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import grpc
 from application import Application, outcome
 from error_details import trailers
