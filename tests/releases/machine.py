@@ -13,12 +13,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from rig import ROOT as ROOT
+import rig
 from rig import processes, waits
 from rig.ports import is_listening
 from rig.servers import Server
 
 HERE = Path(__file__).resolve().parent
+ROOT: Path = rig.ROOT
 PATIENCE_SECONDS = waits.LIMIT
 wait_for = functools.partial(waits.wait_for, seconds=PATIENCE_SECONDS)
 stop = functools.partial(processes.stop, seconds=PATIENCE_SECONDS)
