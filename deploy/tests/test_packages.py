@@ -15,7 +15,10 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from common import GIVEN, ROOT, free_ports, run
+from common import GIVEN, run
+from rig import ROOT
+from rig.ports import free_ports
+from rig.tiers import only_in_full
 
 PACK = [sys.executable, ROOT / "deploy/package.py"]
 KINDS = ["tar.gz", "deb", "whl"]
@@ -27,6 +30,7 @@ with Node() as node, node.client(deadline=60) as client:
 """
 
 
+@only_in_full
 class Packages(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -10,14 +10,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from machine import FULL, HERE, ROOT
+from machine import HERE, ROOT
+from rig.tiers import IS_FULL
 
 VERSIONS = ROOT / "docs/upgrading.md"
 # No retention may exceed a year. So the nodes of a fixture always run on 1 January 2024, and it does not age.
 RECORDED_AT = 1_704_067_200
 OPENED_AT = RECORDED_AT + 2 * 3600
 # A program that follows the manual of this release, or of a later one, keeps working.
-OLDEST_RELEASE_FOR_PROGRAMS = "0.1.5"
+OLDEST_RELEASE_FOR_PROGRAMS = "0.2.0"
 
 
 def version_numbers(version: str) -> list[int]:
@@ -65,6 +66,11 @@ class Release:
         return self.has_version_7 and self.version != "0.1.4"
 
     @property
+    def has_version_9(self) -> bool:
+        """Its keys remember their work. It keeps facts, and records markers, repairs and the state of services."""
+        return self.has_version_8 and self.version != "0.1.5"
+
+    @property
     def has_supported_programs(self) -> bool:
         return version_numbers(self.version) >= version_numbers(OLDEST_RELEASE_FOR_PROGRAMS)
 
@@ -104,11 +110,11 @@ class Release:
 
 def select_for_run(releases: list[Release]) -> list[Release]:
     """The oldest and the newest, so that a test takes no longer with each release. A full run takes all."""
-    return releases if FULL or len(releases) < 2 else [releases[0], releases[-1]]
+    return releases if IS_FULL or len(releases) < 2 else [releases[0], releases[-1]]
 
 
-NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5")]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = NAMED
+NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", "0.2.0")]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = NAMED
 # From the oldest to the newest.
 RELEASES = sorted(
     {*NAMED, *(Release(folder.name) for folder in HERE.glob("fixtures/*"))},

@@ -4,19 +4,18 @@ Usage: python test_database_restores.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
 import subprocess
-import sys
 import unittest
 import urllib.request
 import uuid
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
-import replicated
-from failovers import Failovers, only_in_full, wait_for
-from fixtures import start
-from servers import BINARY, free_ports
+from failovers import Failovers, wait_for
+from rig import BINARY, replicated
+from rig.ports import free_ports
+from rig.processes import start
+from rig.tiers import only_in_full
 
 
+@only_in_full
 class Restores(Failovers):
     def test_copies_that_have_the_same_identity_are_noticed(self):
         self.begin()
@@ -42,7 +41,7 @@ class Restores(Failovers):
         keys = [self.transfer() for _ in range(3)]
         self.wait_for_sweep()
         self.bank.primary.stop()
-        (self.bank.folder_of(snapshot) / "standby.signal").unlink()
+        (snapshot.data / "standby.signal").unlink()
         snapshot.crash()
         self.bank.lead_to(snapshot)
         self.wait_for_list(keys)
@@ -73,7 +72,6 @@ class Restores(Failovers):
         self.confirm()
         self.assertEqual(len(self.ask("resource", "losses", "--all")["transactions"]), 9)
 
-    @only_in_full
     def test_a_synchronous_failover_needs_nobody(self):
         self.begin()
         replica = self.bank.start_replica()
@@ -83,7 +81,6 @@ class Restores(Failovers):
             self.fail_over(replica)
         self.assertEqual(self.bank.rows(), keys)
 
-    @only_in_full
     def test_a_branch_of_an_expired_transaction_ends_as_the_history_says(self):
         timeouts = 'timeouts = { vote = "3s", max_vote = "3s", transaction = "4s", grace = "4s" }'
         self.begin('retention = { outcomes = "3s", lifetime = "4s" }', timeouts)

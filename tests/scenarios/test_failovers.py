@@ -4,23 +4,22 @@ Usage: python test_failovers.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
 import contextlib
-import sys
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import psycopg
 import pymysql
-import replicated
 import verdict
-from failovers import IS_FULL, Failovers, only_in_full, wait_for
-from fixtures import LIMIT
+from failovers import Failovers, wait_for
+from rig import replicated
+from rig.tiers import only_in_full
+from rig.waits import LIMIT
 
 WRITERS = 4
 
 
+@only_in_full
 class UnderLoad(Failovers):
     def setUp(self):
         self.begin()
@@ -75,7 +74,7 @@ class UnderLoad(Failovers):
 
     def test_switchovers_need_nobody_and_failovers_list_each_half_transfer(self):
         replica = self.bank.start_replica()
-        for _ in range(10 if IS_FULL else 2):
+        for _ in range(10):
             self.proceed()
             with self.needing_nobody():
                 replica = self.bank.switch_over(replica)
@@ -83,7 +82,7 @@ class UnderLoad(Failovers):
         self.assertEqual(self.audit(), set())
         wait_for("doctor is content", lambda: "no problems found" in self.doctor())
 
-        for number in range(10 if IS_FULL else 1):
+        for number in range(10):
             replica = self.bank.start_replica() if number else replica
             self.proceed()
             self.bank.catch_up(replica)
@@ -120,7 +119,6 @@ class MariaDbUnderLoad(UnderLoad):
     kind = replicated.MariaDb
 
 
-@only_in_full
 class MysqlUnderLoad(UnderLoad):
     kind = replicated.Mysql
 

@@ -7,16 +7,14 @@ import os
 import subprocess
 import sys
 import unittest
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
-
-from servers import BINARY, ROOT
+from rig import BINARY, ROOT
+from rig.tiers import only_in_full
 
 MYSQL = {"VERDICT_TEST_NEWEST_SERVERS": "1"}
 
 
-@unittest.skipUnless(os.environ.get("VERDICT_TEST_FULL") == "1", "part of the full run")
+@only_in_full
 class OracleMysql(unittest.TestCase):
     def test_python(self):
         for name in ("stores", "stacks", "events", "connections", "asyncmy", "table_sessions"):

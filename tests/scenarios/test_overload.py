@@ -12,13 +12,12 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
-
+sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import grpc
 from application import Application, outcome
 from error_details import trailers
-from fixtures import LIMIT
-from servers import wait_for
+from rig.tiers import only_in_full
+from rig.waits import LIMIT, wait_for
 from verdict._rpc import _api
 
 # A call waits for its turn for a quarter of this, in seconds.
@@ -52,6 +51,7 @@ class Leader:
         return grpc.unary_unary_rpc_method_handler(answer, request.FromString, reply.SerializeToString)
 
 
+@only_in_full
 class Blocking(unittest.TestCase):
     sdk = "blocking"
 

@@ -8,16 +8,15 @@ import itertools
 import json
 import random
 import re
-import sys
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import points
-from drivers.spread import connect
-from points import IS_FULL, MYSQL_PROGRAMS, PRODUCTS, contents, prepared, sql, wait_for
+from points import PRODUCTS, contents, wait_for
+from rig.queries import connect, prepared, sql
+from rig.servers import MYSQL_PROGRAMS
+from rig.tiers import IS_FULL, only_in_full
 
 # With it, the command finds no mark in the dump, and knows only that the snapshot followed the program's start.
 WIDE_OVERLAP = "--option=stock=--hex-blob"
@@ -43,7 +42,7 @@ def move_items(url, writer, stopped):
     """Local transactions give items to new orders and to the place that another one has left."""
     items, free, choose = range(writer, ITEMS, WRITERS), ITEMS + writer, random.Random(writer).choice
     places = {item: item for item in items}
-    with contextlib.closing(connect(url)) as db:
+    with contextlib.closing(connect(url, autocommit=False)) as db:
         cursor = db.cursor()
         cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         for order in itertools.takewhile(lambda _: not stopped.wait(0.001), itertools.count(writer, WRITERS)):
@@ -58,6 +57,8 @@ def move_items(url, writer, stopped):
 
 
 class Replays(points.Points):
+    products = ("mariadb", "mysql") if IS_FULL else ("mysql",)
+
     def replay(self, folder, name, *flags):
         """Returns the copy."""
         copy = self.create_databases(self.spares, [name])
@@ -74,6 +75,7 @@ class Replays(points.Points):
         client = f"{MYSQL_PROGRAMS}/mysql --no-defaults -uroot -h127.0.0.1 -P{self.servers['mysql'].port} stock"
         return self.wrap("stock", "mysqldump", f'MYSQL_PWD= {client} -e "{statements}"', MYSQL_PROGRAMS)
 
+    @only_in_full
     def test_cascades_and_moving_unique_values_amid_local_transactions(self):
         self.begin("stock")
         url, stopped = self.urls["stock"], threading.Event()
@@ -81,7 +83,7 @@ class Replays(points.Points):
         with ThreadPoolExecutor() as pool:
             writers = [pool.submit(move_items, url, writer, stopped) for writer in range(WRITERS)]
             try:
-                flags = [[], [WIDE_OVERLAP]] * (10 if IS_FULL else 2)
+                flags = [[], [WIDE_OVERLAP]] * 10
                 folders = [self.take("dump", *each)[0] for each in flags]
             finally:
                 stopped.set()
@@ -99,7 +101,7 @@ class Replays(points.Points):
         # A repeat of this insert meets the place in another row, and must not replace that row.
         earlier += f"; INSERT INTO item VALUES (100, NULL, 100, 0); {swap.format(100, 9, 101)}"
         folder, manifest = self.take("dump", WIDE_OVERLAP, self.before_the_snapshot(earlier))
-        with connect(url) as db:
+        with connect(url, autocommit=False) as db:
             prepare(db, "within", "UPDATE item SET moves = moves + 1 WHERE id = 6")
             db.cursor().execute("XA COMMIT 'within'")
             sql(url, "UPDATE item SET place = 7 WHERE id = 6", "UPDATE item SET place = 99 WHERE id = 8")
@@ -111,6 +113,7 @@ class Replays(points.Points):
         (folder / "manifest.json").write_text(json.dumps(manifest))
         self.assertEqual(rows(self.replay(folder, "stock"), "orders", "item"), rows(url, "orders", "item"))
 
+    @only_in_full
     def test_a_change_that_cannot_be_repeated_is_refused_only_if_it_is_near_the_snapshot(self):
         self.begin("stock")
         url = self.urls["stock"]
@@ -128,6 +131,7 @@ class Replays(points.Points):
                 copy = self.replay(self.take("dump", wrapped)[0], "stock")
                 self.assertEqual(rows(copy, "keyless", "list", "counter"), rows(url, "keyless", "list", "counter"))
 
+    @only_in_full
     def test_a_commit_that_mariadb_shows_late_takes_effect_once(self):
         self.begin("shop")
         folder, manifest = self.take("dump")
@@ -140,6 +144,7 @@ class Replays(points.Points):
         (folder / "manifest.json").write_text(json.dumps(manifest))
         self.assertEqual(contents(self.replay(folder, "shop")), contents(self.urls["shop"]))
 
+    @only_in_full
     def test_branches_in_a_table_without_a_key_do_not_block_each_other(self):
         self.begin("shop", "stock")
         for url in self.urls.values():
@@ -147,7 +152,7 @@ class Replays(points.Points):
         folder, _ = self.take("dump")
         for name, url in self.urls.items():
             with self.subTest(name), contextlib.ExitStack() as stack:
-                sessions = [stack.enter_context(connect(url)) for _ in range(5)]
+                sessions = [stack.enter_context(connect(url, autocommit=False)) for _ in range(5)]
                 # The event of each has to pass the rows that the ones before have locked.
                 for row, db in enumerate(sessions):
                     db.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
@@ -164,10 +169,11 @@ class Replays(points.Points):
         named = re.compile(rb"shop: tables without a primary key.*keyless")
         wait_for("doctor names the table", lambda: named.search(self.command("doctor").stdout))
 
+    @only_in_full
     def test_a_replay_finds_an_old_branch_and_names_what_it_lacks(self):
         self.begin("shop")
         admin = self.servers[PRODUCTS["shop"]].url
-        with connect(self.urls["shop"]) as db, connect(self.urls["shop"]) as other:
+        with connect(self.urls["shop"], autocommit=False) as db, connect(self.urls["shop"], autocommit=False) as other:
             for statement in ("XA START %s", "INSERT INTO note VALUES (%s)", "XA END %s", "XA PREPARE %s"):
                 other.cursor().execute(statement, ["aborted"])
                 sql(admin, "FLUSH BINARY LOGS")

@@ -9,8 +9,10 @@ import unittest
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from databases import MariaDb
-from servers import BINARY, free_ports
+from rig import BINARY
+from rig.databases import MariaDb
+from rig.ports import free_ports
+from rig.tiers import only_in_full
 
 
 class Conformance(unittest.TestCase):
@@ -26,6 +28,7 @@ class Conformance(unittest.TestCase):
     def test_a_branch_table_conforms(self):
         self.check("conforming.py", "$DATA/work.db")
 
+    @only_in_full
     def test_a_branch_table_with_sessions_conforms(self):
         server = MariaDb()
         self.addCleanup(server.stop)

@@ -6,7 +6,6 @@ Usage: python test_connections.py
 import contextlib
 import ctypes
 import os
-import random
 import shutil
 import socket
 import struct
@@ -19,8 +18,9 @@ from urllib.parse import quote
 import psycopg
 import pymysql
 import verdict
-from databases import MariaDb, Postgres
-from servers import wait_for
+from rig.databases import MariaDb, Postgres
+from rig.tiers import new_random, only_in_full
+from rig.waits import wait_for
 from test_branch_table import branch
 from verdict._db._locations import mysql_options
 
@@ -125,7 +125,7 @@ class OnlyTls(unittest.TestCase):
         urls = [self.mysql, self.postgres, f"{self.postgres}&keepalives_idle=77"]
         self.assertEqual([prepare(url, read_option).result for url in urls], [10, 10, 77])
 
-    @unittest.skipUnless(os.environ.get("VERDICT_TEST_FULL") == "1", "waits for TCP timeouts")
+    @only_in_full
     def test_a_call_on_a_silent_connection_ends(self):
         def lose_all_packets(db, _):
             drop = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
@@ -151,7 +151,7 @@ class Parameters(unittest.TestCase):
             self.assertRaisesRegex(ValueError, query.split("=")[0], mysql_options, f"mysql://a@127.0.0.1/b?{query}")
 
     def test_any_path_survives(self):
-        rng = random.Random(1)
+        rng = new_random()
         for _ in range(500):
             path = "".join(rng.choices("a:/@?#%&= +é", k=rng.randint(1, 8)))
             self.assertEqual(mysql_options(f"mysql://a@127.0.0.1/b?ssl-ca={quote(path, safe='/+')}")["tls"].ca, path)

@@ -11,15 +11,18 @@ import uuid
 
 import psycopg
 import verdict
-from databases import MariaDb, Postgres, Sqlite
 from libraries import Library, all_libraries, for_each
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import MariaDb, Postgres, Sqlite
+from rig.tiers import only_in_full
+from rig.waits import wait_for
 from test_readme import example
 from verdict.testing import Node
 
 SENDERS = {"postgres": "shop", "mariadb": "bank", "sqlite": "till"}
 
 
+@only_in_full
 class Messages(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -15,7 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import verdict
-from servers import Cluster, wait_for
+from rig.cluster import Cluster
+from rig.tiers import only_in_full
+from rig.waits import wait_for
 from verdict._rpc._channels import Channels
 
 EXITS_WHILE_BUSY = """
@@ -27,6 +29,7 @@ assert all(client.transaction().commit() for _ in range(5))
 """
 
 
+@only_in_full
 class Multiplexer(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -17,7 +17,10 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from unittest import mock
 
-from servers import BINARY, ROOT, is_listening, wait_for
+from rig import BINARY, ROOT
+from rig.ports import is_listening
+from rig.tiers import only_in_full
+from rig.waits import wait_for
 from verdict._rpc import _api
 from verdict.testing import Cluster, Node
 
@@ -30,6 +33,7 @@ def test_oldest(verdict_node):
 """
 
 
+@only_in_full
 class Package(unittest.TestCase):
     def run_pytest(self, more="", **variables):
         """Runs the README's test."""

@@ -8,7 +8,6 @@ Usage: python test_services.py PATH_OF_THE_VERDICT_BINARY
 import asyncio
 import contextlib
 import contextvars
-import random
 import socket
 import threading
 import unittest
@@ -30,7 +29,6 @@ import requests
 import sqlalchemy
 import uvicorn
 import verdict
-from databases import MariaDb, Postgres
 from django import conf
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
@@ -39,7 +37,11 @@ from django.urls import path
 from fastapi import BackgroundTasks, Depends, FastAPI, Response
 from fastapi.responses import RedirectResponse
 from libraries import engine_for
-from servers import Cluster, free_ports, wait_for
+from rig.cluster import Cluster
+from rig.databases import MariaDb, Postgres
+from rig.ports import free_ports
+from rig.tiers import new_random
+from rig.waits import wait_for
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from verdict._rpc import _api
@@ -168,7 +170,7 @@ class Case(unittest.TestCase):
 
 class Header(unittest.TestCase):
     def test_only_the_unchanged_votes_of_this_call_count(self):
-        rng = random.Random(7)
+        rng = new_random()
         for _ in range(2000):
             call = TransactionContext(new_xid(), rng.randint(1, 255))
             branch = _api.message("Branch")

@@ -12,8 +12,10 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from databases import MariaDb, Postgres
-from servers import BINARY, wait_for
+from rig import BINARY
+from rig.databases import MariaDb, Postgres
+from rig.tiers import only_in_full
+from rig.waits import wait_for
 from verdict.testing import Node
 from verdict.types import new_xid
 
@@ -49,6 +51,7 @@ print("settled")
 MOVED, UNCHANGED = [95, 105], [100, 100]
 
 
+@only_in_full
 class TwoClusters(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
