@@ -2,7 +2,7 @@
 
 Usage: python test_sdks.py PATH_OF_THE_VERDICT_BINARY
 
-Needs the registries of pip, npm and Cargo. `install_java` in .ci/steps installs the jars.
+Needs the registries of pip, npm and Cargo. `install_java` in .ci/jobs installs the jars.
 """
 
 import os

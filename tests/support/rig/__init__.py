@@ -7,6 +7,8 @@ import os
 import sys
 from pathlib import Path
 
+from .times import report_to
+
 ROOT = Path(__file__).resolve().parents[3]
 _has_binary = len(sys.argv) > 1 and Path(sys.argv[1]).exists()
 BINARY = Path(sys.argv.pop(1)).resolve() if _has_binary else ROOT / "target/debug/verdict"
@@ -14,3 +16,7 @@ BINARY = Path(sys.argv.pop(1)).resolve() if _has_binary else ROOT / "target/debu
 # No test may reach the developer's own cluster.
 for _name in ("VERDICT_NODES", "VERDICT_TOKEN"):
     os.environ.pop(_name, None)
+
+# The programs that a test starts must not write its report too.
+if _report := os.environ.pop("VERDICT_TEST_REPORT", None):
+    report_to(_report)
