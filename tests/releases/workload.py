@@ -212,15 +212,16 @@ class Workload:
             self.add_and_remove_node(RETIRED[part])
         if self.cluster.release.has_version_6:
             self.add_parked_step(part)
+        # Before the clock jumps: after that, ten seconds without a restart cause a snapshot.
+        if self.cluster.release.has_version_9:
+            self.add_claims(part)
+            self.add_point(part)
+            self.add_repairs(part)
         if self.cluster.release.has_version_7:
             self.add_named_refusal(part)
             identities.record_identities(self.cluster, part)
         if self.cluster.release.has_version_8:
             losses.lose_commit(self.cluster, part, self.xid(f"{part} lost"))
-        if self.cluster.release.has_version_9:
-            self.add_claims(part)
-            self.add_point(part)
-            self.add_repairs(part)
 
     def add_sagas(self, part: str) -> None:
         for kind, state, resource, step in [
