@@ -8,6 +8,7 @@ import claims
 import grpc
 import identities
 import losses
+import markers
 from api import fetch
 from cluster import NODES, RETIRED, WALLETS, Cluster, debit
 from google.protobuf.json_format import MessageToDict
@@ -38,7 +39,7 @@ class RecordedCluster(Cluster):
                 config.write_text(re.sub(r"(?m)^(\w+)_ms = (\d+)$", r'\1 = "\2ms"', config.read_text()))
         disconnect_databases(machine)
         if release.has_version_7:
-            identities.disconnect(machine, identities.NAMES + losses.NAMES)
+            identities.disconnect(machine, identities.NAMES + losses.NAMES + markers.NAMES)
         self.work = release.read("work")
         self.xids = {name: bytes.fromhex(xid) for name, xid in self.work["xids"].items()}
         self.payments: set[str] = set()

@@ -18,6 +18,7 @@ import claims
 import grpc
 import identities
 import losses
+import markers
 import payments
 from cluster import FREQUENT_SNAPSHOTS, NODES, RETIRED, Cluster, debit
 from databases import Postgres
@@ -97,6 +98,7 @@ class Workload:
         tables = tables.replace("OPEN_LIMIT", str(self.open_limit))
         if release.has_version_7:
             names = identities.NAMES + (losses.NAMES if release.has_version_8 else [])
+            names += markers.NAMES if release.has_version_9 else []
             tables = identities.declare(tables, names)
             identities.disconnect(self.machine, names)
         cluster.configure(tables)
@@ -128,6 +130,8 @@ class Workload:
         cluster.restart()
         if release.has_version_6:
             self.start_following_backup()
+        if not release.is_early:
+            self.check_folders()
         sections = self.list_sections()
         self.add_work("log")
         if release.has_version_6:
@@ -141,7 +145,6 @@ class Workload:
         xids = {name: xid.hex() for name, xid in self.xids.items()}
         work: dict[str, object] = {"xids": xids, "epochs": self.epochs, "tokens": self.tokens}
         if not release.is_early:
-            self.check_folders()
             work["cluster_version"] = cluster.call("Cluster/GetVersion").cluster_version
             cluster.run("backup", "backup")
             release.write_bytes("backup", (self.machine.folder / "backup").read_bytes())
@@ -217,6 +220,7 @@ class Workload:
             self.add_claims(part)
             self.add_point(part)
             self.add_repairs(part)
+            markers.record_marker(self.cluster, part)
         if self.cluster.release.has_version_7:
             self.add_named_refusal(part)
             identities.record_identities(self.cluster, part)
