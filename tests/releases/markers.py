@@ -18,7 +18,9 @@ def record_marker(cluster: Cluster, part: str) -> None:
         postgres.sql("CREATE TABLE orders ()")
         (cluster.machine.folder / f"{name}.dsn").write_text(postgres.url)
         cluster.restart()
-        wait_for(f"{name} has a marker's table", lambda: postgres.sql("SELECT to_regclass('verdict_cluster.marker')") != [""])
+        wait_for(
+            f"{name} has a marker's table", lambda: postgres.sql("SELECT to_regclass('verdict_cluster.marker')") != [""]
+        )
         wait_for(f"{name} has a marker", lambda: postgres.sql("SELECT 1 FROM verdict_cluster.marker"))
         # No call shows the logged marker. The leader proposes it at once, and `check_folders` fails without it.
         cluster.append_entries(5)

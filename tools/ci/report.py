@@ -12,7 +12,9 @@ SLOWEST = 15
 EXCERPT_LINES = 60
 LINE_WIDTH = 400
 # How unittest, node --test, Maven, Go, Cargo and nextest begin the report of a failure.
-FAILURE = re.compile(r"^(FAIL|ERROR): |^FAILED |^ *not ok |^\[ERROR\]|^ *--- FAIL|^error|^---- .* stdout ----| panicked at ")
+FAILURE = re.compile(
+    r"^(FAIL|ERROR): |^FAILED |^ *not ok |^\[ERROR\]|^ *--- FAIL|^error|^---- .* stdout ----| panicked at "
+)
 LINES_OF_A_FAILURE = 20
 
 
@@ -91,5 +93,7 @@ def write_times(path: Path, results: list[Result]) -> None:
     lines = ["job\tstep\tpassed\tbegan\twall\tprocessor"]
     for result in results:
         seconds = (result.began, result.wall_seconds, result.processor_seconds)
-        lines.append("\t".join([result.job.name, result.job.step, str(result.has_passed), *(f"{it:.1f}" for it in seconds)]))
+        lines.append(
+            "\t".join([result.job.name, result.job.step, str(result.has_passed), *(f"{it:.1f}" for it in seconds)])
+        )
     path.write_text("\n".join(lines) + "\n")
