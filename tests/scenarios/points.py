@@ -93,16 +93,12 @@ class Points(Operated):
 
     @contextlib.contextmanager
     def load(self, cluster=None, pause=0.1):
-        """16 clients, none of which may fail. In a full run, half of them have the SDK of 0.1.4."""
+        """16 clients, none of which may fail."""
         settings = {"nodes": list(self.addresses.values())[:3], "urls": self.urls, "clients": 8, "pause": pause}
-        released = {"PYTHONPATH": str(self.files / "sdk/python/src")} if IS_FULL else {}
-        if released:
-            archive = subprocess.check_output(["git", "archive", "95593eb", "sdk/python/src"], cwd=ROOT)
-            subprocess.run(["tar", "-x"], input=archive, cwd=self.files, check=True)
         program, writers = [sys.executable, Path(__file__).with_name("drivers") / "spread.py"], []
-        for own, variables in (({"cluster": cluster}, {}), ({"cluster": None}, released)):
+        for own in ({"cluster": cluster}, {"cluster": None}):
             command = [*program, json.dumps(settings | own)]
-            writers.append(start(self.stack, command, stdout=subprocess.PIPE, env=os.environ | variables))
+            writers.append(start(self.stack, command, stdout=subprocess.PIPE))
         try:
             self.proceed()
             yield

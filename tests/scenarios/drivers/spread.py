@@ -38,8 +38,7 @@ def write(client, databases):
 
 
 def keep_writing(client, urls, pause):
-    # Without autocommit, the SDK of 0.1.4 refuses a connection after MySQL has started a new binary log there.
-    databases = {name: connect(url, autocommit=name == "stock") for name, url in urls.items()}
+    databases = {name: connect(url) for name, url in urls.items()}
     while not stopped.wait(random.uniform(0, 2 * pause)):
         try:
             write(client, databases)

@@ -131,7 +131,7 @@ impl Subject for StreamParticipant {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_participant_behind_a_stream_conforms() {
-    let cluster = Arc::new(Cluster::start_single("").await);
+    let cluster = Arc::new(Cluster::start().await);
     let result = conformance::run(async || StreamParticipant::start(Arc::clone(&cluster)).await).await;
     assert_eq!(result, Ok(()));
 }
