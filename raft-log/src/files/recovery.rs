@@ -369,7 +369,11 @@ enum SegmentEnd {
 /// Classifies the end of the newest segment, where there is no complete batch.
 fn classify_end(bytes: &[u8], at: u64, header: Option<Header>) -> SegmentEnd {
     let tail = slice(bytes, at, bytes.len() as u64);
-    let Some(last) = tail.iter().rposition(|byte| *byte != 0) else { return SegmentEnd::Empty };
+    // The unwritten part has megabytes, so it is compared in sectors.
+    let is_written = |sector: &[u8]| sector != &[0; SECTOR][..sector.len()];
+    let Some(sector) = tail.chunks(SECTOR).rposition(is_written) else { return SegmentEnd::Empty };
+    let written = &tail[..tail.len().min((sector + 1) * SECTOR)];
+    let last = written.iter().rposition(|byte| *byte != 0).expect("its last sector is written");
     let until = (at + last as u64 + 1).next_multiple_of(SECTOR as u64).min(bytes.len() as u64);
     match header {
         Some(header) => {

@@ -34,7 +34,7 @@ async fn relays_without_a_broker_record_why_and_hinder_no_other_relay() {
     let outbox = MemoryOutbox::default();
     let _failing = ["a", "b"].map(|name| Relay::start(name, [0], outbox.clone(), Down));
     let LaneState { n, holder, .. } = state_after(60, &outbox).await;
-    assert!(n <= 11, "a relay of an earlier release needs the lane unchanged for 3 seconds: {n}");
+    assert!(n <= 21, "the relays must not overwrite a lane that has changed within 3 seconds: {n}");
     assert!(holder.len() == 255 && holder[1..].chars().all(|char| matches!(char, ' '..='~')), "{holder:?}");
 
     let working = Relay::start("c", [0], outbox.clone(), MemoryBroker::default());

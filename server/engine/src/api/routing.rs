@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use prost::Message;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
@@ -61,12 +61,14 @@ pub(super) trait LeaderCall: Message + Clone + Default + 'static {
 
 impl ApiContext {
     /// Answers a client's call, here or through the leader.
-    pub(super) async fn route<C: LeaderCall>(
-        self: &Arc<Self>,
+    ///
+    /// The future is boxed, or the compiler would prove for each method again that it is `Send`, which takes seconds.
+    pub(super) fn route<'a, C: LeaderCall>(
+        self: &'a Arc<Self>,
         request: Request<C>,
-    ) -> Result<Response<C::Reply>, Status> {
+    ) -> BoxFuture<'a, Result<Response<C::Reply>, Status>> {
         let credentials = Credentials::of(&request);
-        self.respond(self.admit_and_answer(request.into_inner(), &credentials).await)
+        async move { self.respond(self.admit_and_answer(request.into_inner(), &credentials).await) }.boxed()
     }
 
     pub(super) async fn admit_and_answer<C: LeaderCall>(
@@ -221,12 +223,16 @@ impl ApiContext {
     }
 
     /// Answers a call that another node forwarded. It is never forwarded again: if this node does not lead, that is an
-    /// error.
-    pub(super) async fn answer_forwarded<C: LeaderCall>(
-        self: &Arc<Self>,
+    /// error. The future is boxed as that of [`Self::route`] is.
+    pub(super) fn answer_forwarded<'a, C: LeaderCall>(
+        self: &'a Arc<Self>,
         body: Bytes,
-        caller: Option<&Caller>,
-    ) -> ForwardReply {
+        caller: Option<&'a Caller>,
+    ) -> BoxFuture<'a, ForwardReply> {
+        self.serve_forwarded::<C>(body, caller).boxed()
+    }
+
+    async fn serve_forwarded<C: LeaderCall>(self: &Arc<Self>, body: Bytes, caller: Option<&Caller>) -> ForwardReply {
         let _room = match self.room_for_call(caller, body.len()) {
             Ok(room) => room,
             Err(full) => return self.reply_to_forwarded(Err(full.into())),
