@@ -13,7 +13,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from drivers.spread import write
-from rig import BINARY, ROOT, waits
+from rig import BINARY, waits
 from rig.configs import database_settings
 from rig.operated import Operated
 from rig.processes import start
