@@ -25,6 +25,12 @@ fn start(arguments: &str) -> (Child, String, TempDir) {
     (program, line.unwrap_or_default(), folder)
 }
 
+/// The templates of databases stay for the next server.
+fn count_left_files(folder: &TempDir) -> usize {
+    let names = folder.path().read_dir().unwrap().map(|entry| entry.unwrap().file_name());
+    names.filter(|name| !name.to_string_lossy().starts_with("verdict-testkit-")).count()
+}
+
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn postgres_has_its_settings_and_ends_with_the_standard_input() {
@@ -36,7 +42,7 @@ async fn postgres_has_its_settings_and_ends_with_the_standard_input() {
     drop(program.stdin.take());
     assert!(program.wait().unwrap().success());
     assert!(Connector::new(url.as_str()).unwrap().connect().await.is_err());
-    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    assert_eq!(count_left_files(&folder), 0);
 }
 
 #[test]
@@ -48,7 +54,7 @@ fn a_broker_ends_at_a_signal() {
     kill_process(Pid::from_child(&program), Signal::TERM).unwrap();
     assert!(program.wait().unwrap().success());
     assert!(TcpStream::connect(address).is_err());
-    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    assert_eq!(count_left_files(&folder), 0);
 }
 
 #[test]
@@ -63,7 +69,7 @@ fn a_server_that_cannot_start_says_why() {
         let output = program.wait_with_output().unwrap();
         assert!(url.is_empty() && !output.status.success());
         assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
-        assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+        assert_eq!(count_left_files(&folder), 0);
     }
 }
 

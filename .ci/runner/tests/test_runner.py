@@ -107,6 +107,6 @@ class Planning(unittest.TestCase):
         self.assertEqual([job.name for job in select(plan.list_jobs(False), ["spec"])], ["setup-packages", "spec"])
 
     def test_each_test_file_has_a_job(self):
-        command = ["git", "ls-files", "*/test_*.py", "*.test.js", "*.test.ts", ":!tools/ci"]
+        command = ["git", "ls-files", "*/test_*.py", "*.test.js", "*.test.ts", ":!.ci/runner"]
         listed = subprocess.check_output(command, cwd=plan.ROOT, text=True).split()
         self.assertEqual(set(listed) - {job.name for job in plan.list_jobs(False)}, set())
