@@ -412,8 +412,10 @@ async fn the_check_reports_unsafe_settings() {
     let [fine, warnings, errors] = check("root").await;
     assert_eq!(errors, ["innodb_flush_log_at_trx_commit 2", "sync_binlog 0"]);
     assert_eq!(warnings, ["innodb_lock_wait_timeout 50"]);
-    assert!(fine[0].starts_with("version 10."), "{fine:?}");
-    for line in ["tx_isolation REPEATABLE-READ", "XA RECOVER can be used", "verdict_branches can be used"] {
+    let version: String = root.query_first("SELECT VERSION()").await.unwrap().unwrap();
+    assert_eq!(fine[0], format!("version {version}"));
+    let isolation = if version.starts_with("10.") { "tx_isolation" } else { "transaction_isolation" };
+    for line in [&format!("{isolation} REPEATABLE-READ"), "XA RECOVER can be used", "verdict_branches can be used"] {
         assert!(fine.contains(&line.to_owned()), "{line}: {fine:?}");
     }
     root.query_drop("DROP TABLE verdict_branches").await.unwrap();
