@@ -51,6 +51,7 @@ FILES = [
 # In these a starved leader would hand over, or they keep all cores busy.
 ALONE = [
     "tests/scenarios/test_bad_day.py",
+    "tests/scenarios/test_sequences.py",
     "tests/scenarios/test_shared_rows.py",
 ]
 # These keep more than one core busy.
@@ -62,7 +63,6 @@ HEAVY = [
     "tests/scenarios/test_loaded_dumps.py",
     "tests/scenarios/test_lost_steps.py",
     "tests/scenarios/test_scenarios.py",
-    "tests/scenarios/test_sequences.py",
     "tests/scenarios/test_short_programs.py",
 ]
 
