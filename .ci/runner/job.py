@@ -14,7 +14,7 @@ class Load(Enum):
     BUILD = auto()
     # It only computes, and gets the processor time that all others leave.
     SPARE = auto()
-    # It starts servers, which elect other leaders if they starve. So it takes slots, of which each core has a few.
+    # It starts servers, which elect other leaders if they starve. So it takes some of the machine's slots.
     SERVERS = auto()
     # It checks durations, or runs tests side by side itself. It takes all slots.
     ALONE = auto()

@@ -1,6 +1,7 @@
 """Runs the checks and tests, and prints where the time went. CONTRIBUTING.md describes the steps."""
 
 import argparse
+import math
 import os
 import shutil
 import signal
@@ -19,7 +20,8 @@ from scheduler import Machine, Scheduler
 LOGS = plan.ROOT / "target/logs"
 MEMORY = Path("/dev/shm")
 MEMORY_BYTES = 8 << 30
-SLOTS_PER_CORE = 2
+# Even idle nodes use the processor, so more tests at a time make a run longer, and make nodes elect other leaders.
+SLOTS_PER_CORE = 1.5
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -74,7 +76,7 @@ def run(jobs: list[Job]) -> bool:
     (LOGS / "junit").mkdir(parents=True)
     cores = os.process_cpu_count() or 1
     with folder_in_memory() as memory:
-        machine = Machine(cores, cores * SLOTS_PER_CORE, LOGS, memory)
+        machine = Machine(cores, math.ceil(cores * SLOTS_PER_CORE), LOGS, memory)
 
         def show(result: Result) -> None:
             if not result.has_passed:

@@ -1,4 +1,4 @@
-"""The jobs of a run. Earlier ones start first, so the long ones stand at the top. `.ci/jobs` has their commands."""
+"""The jobs of a run. Earlier ones start first. `.ci/jobs` has their commands."""
 
 from dataclasses import dataclass, replace
 from fnmatch import fnmatch
@@ -27,6 +27,8 @@ class Files:
 
 
 FILES = [
+    Files("sdk/typescript/test/*.test.ts", "sdks", TYPESCRIPT),
+    Files("sdk/python/tests/test_*.py", "sdks", PYTHON),
     Files("tests/scenarios/test_differential.py", "differential", (*ALL_SDKS, "build-sqlx")),
     Files("tests/services/test_*.py", "services", ALL_SDKS),
     Files("examples/shop/tests/test_shop.py", "services", ALL_SDKS),
@@ -44,8 +46,6 @@ FILES = [
     Files("examples/python/tests/test_*.py", "sdks", PYTHON),
     Files("examples/web-saga/tests/test_example.py", "sdks", TYPESCRIPT),
     Files("examples/web-recipes/tests/*.test.js", "sdks", TYPESCRIPT),
-    Files("sdk/typescript/test/*.test.ts", "sdks", TYPESCRIPT),
-    Files("sdk/python/tests/test_*.py", "sdks", PYTHON),
 ]
 
 # In these a starved leader would hand over, or they keep all cores busy.
@@ -127,9 +127,9 @@ def list_jobs(is_full: bool) -> list[Job]:
         job("newest-mariadb", "mariadb", Load.ALONE, *(TYPESCRIPT if is_full else SERVERS), "setup-tools"),
         *(file for file in files if file.load is Load.ALONE),
         job("java", "java", Load.SERVERS, *SERVERS, "build-java"),
+        *(file for file in files if file.load is not Load.ALONE),
         replace(job("go", "go", Load.SERVERS, *SERVERS, "build-go"), slots=2),
         replace(job("demo", "demo", Load.SERVERS, *SERVERS), slots=2),
-        *(file for file in files if file.load is not Load.ALONE),
         replace(job("clippy", "lint", Load.SPARE), lock=CARGO, after=("build",)),
         job("sim", "sim", Load.SPARE, *([] if is_full else ["core"])),
         job("lint", "lint", Load.SPARE, "setup-linters", "setup-actionlint", "setup-golang", "build-typescript"),
