@@ -50,6 +50,7 @@ FILES = [
 
 # In these a starved leader would hand over, or they keep all cores busy.
 ALONE = [
+    "tests/releases/test_clusters.py",
     "tests/scenarios/test_bad_day.py",
     "tests/scenarios/test_sequences.py",
     "tests/scenarios/test_shared_rows.py",
@@ -59,6 +60,7 @@ HEAVY = [
     "tests/scenarios/test_differential.py",
     "tests/services/test_*.py",
     "tests/console/sagas.test.js",
+    "sdk/typescript/test/deadlocks.test.ts",
     "tests/scenarios/test_balancer.py",
     "tests/scenarios/test_loaded_dumps.py",
     "tests/scenarios/test_lost_steps.py",
