@@ -19,6 +19,7 @@ from unittest import mock
 from wsgiref.simple_server import make_server
 
 import grpc
+import httpx
 import sqlalchemy
 import verdict
 from rig import BINARY, ROOT
