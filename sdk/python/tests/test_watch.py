@@ -13,6 +13,7 @@ from unittest import mock
 import verdict
 from rig.cluster import Cluster
 from rig.ports import free_ports
+from rig.waits import wait_for
 
 
 def is_step(event, xid, step):
@@ -95,6 +96,8 @@ class Watching(unittest.TestCase):
             # Until the node takes part again.
             time.sleep(2)
             nodes.add(watch._node)
+        # The watches stop at the end of the last one, and a new leader may settle an earlier one after that.
+        wait_for("the bookings have ended", lambda: all(self.client.get(it.xid).state == "ENDED" for it in bookings))
         last.add("seats", "bus 2, seat 99")
         last.commit()
         thread.join(timeout=20)
