@@ -13,14 +13,14 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, S
 use openraft_rt::watch::WatchSender;
 use parking_lot::Mutex;
 
+use super::erased::{DynMachine, Encoder};
 use super::retired;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
-use super::state_machine::StateMachine;
 use super::types::{Body, LogId, Payload, SnapshotMeta, StoredMembers, TypeConfig, position};
 use crate::runtime::watch::OrderedSender;
 use crate::{NodeId, Roster, runtime};
 
-type RaftSnapshot<M> = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData<M>>;
+type RaftSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// How far the state machine has applied the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,9 +28,9 @@ pub(crate) struct Progress {
     pub(crate) applied: Option<LogId>,
 }
 
-pub(crate) struct Applier<M> {
+pub(crate) struct Applier {
     /// Never locked: the mutex only makes this type `Sync`, which openraft requires.
-    machine: Mutex<M>,
+    machine: Mutex<Box<dyn DynMachine>>,
     applied: Option<LogId>,
     members: StoredMembers,
     /// As of `applied`. The roster may know more.
@@ -40,10 +40,10 @@ pub(crate) struct Applier<M> {
     progress: OrderedSender<Progress>,
 }
 
-impl<M: StateMachine> Applier<M> {
+impl Applier {
     /// Starts with a state machine in the state of the snapshot `meta`, or in its initial state.
     pub(crate) fn new(
-        machine: M,
+        machine: Box<dyn DynMachine>,
         meta: Option<SnapshotMeta>,
         retired: BTreeSet<NodeId>,
         roster: Roster,
@@ -69,19 +69,19 @@ impl<M: StateMachine> Applier<M> {
         self.progress.send_if_different(Progress { applied });
     }
 
-    fn machine(&mut self) -> &mut M {
-        self.machine.get_mut()
+    fn machine(&mut self) -> &mut dyn DynMachine {
+        self.machine.get_mut().as_mut()
     }
 
-    fn current_snapshot(&self) -> Option<RaftSnapshot<M>> {
+    fn current_snapshot(&self) -> Option<RaftSnapshot> {
         let (meta, sections) = self.snapshots.current()?;
         Some(Snapshot { meta, snapshot: SnapshotData { sections, decoded: None } })
     }
 }
 
-impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
-    type SnapshotData = SnapshotData<M>;
-    type SnapshotBuilder = Builder<M>;
+impl RaftStateMachine<TypeConfig> for Applier {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembers), io::Error> {
         Ok((self.applied, self.members.clone()))
@@ -95,7 +95,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
             let response = match entry.payload {
                 Payload::Blank => Bytes::new(),
                 Payload::Normal(command) => {
-                    self.machine().read_and_apply(position(&entry.log_id), command.0).await.map_err(io::Error::other)?
+                    self.machine().apply(position(&entry.log_id), command.0).await.map_err(io::Error::other)?
                 }
                 Payload::Membership(members) => {
                     self.retired.extend(retired::removed(self.members.membership(), &members));
@@ -113,7 +113,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder<M> {
+    async fn get_snapshot_builder(&mut self) -> Builder {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.members.clone() };
         Builder {
             snapshot: Mutex::new(Some(self.machine().snapshot())),
@@ -123,7 +123,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
         }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData<M>) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData) -> Result<(), io::Error> {
         if meta.last_log_id < self.applied {
             // The snapshot is out of date: entries after it have been applied meanwhile.
             return Ok(());
@@ -132,10 +132,10 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
         let decoded = match data.decoded {
             Some(decoded) => {
                 self.snapshots.set_current(meta.clone(), data.sections).await?;
-                *decoded
+                decoded
             }
             None => {
-                let decoded = self.snapshots.load::<M>(&data.sections).await?;
+                let decoded = self.snapshots.load(&data.sections).await?;
                 if self.snapshots.current().is_none_or(|(current, _)| current != *meta) {
                     self.snapshots.set_current(meta.clone(), data.sections).await?;
                 }
@@ -150,26 +150,26 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot<M>>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
         Ok(self.current_snapshot())
     }
 }
 
 /// Writes a copied state into the snapshot store.
-pub(crate) struct Builder<M: StateMachine> {
-    snapshot: Mutex<Option<M::Snapshot>>,
+pub(crate) struct Builder {
+    snapshot: Mutex<Option<Encoder>>,
     meta: SnapshotMeta,
     retired: BTreeSet<NodeId>,
     snapshots: SnapshotStorage,
 }
 
-impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for Builder<M> {
-    type SnapshotData = SnapshotData<M>;
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(&mut self) -> Result<RaftSnapshot<M>, io::Error> {
-        let snapshot = self.snapshot.get_mut().take();
-        if let Some(snapshot) = snapshot {
-            let mut sections = runtime::spawn_blocking(move || M::encode(snapshot)).await?;
+    async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
+        let encoder = self.snapshot.get_mut().take();
+        if let Some(encoder) = encoder {
+            let mut sections = runtime::spawn_blocking(encoder).await?;
             sections.extend(retired::section(&self.retired).map(Into::into));
             self.snapshots.write(self.meta.clone(), sections).await?;
         }

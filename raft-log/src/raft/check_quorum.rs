@@ -12,7 +12,6 @@ use tracing::warn;
 
 use super::heartbeats;
 use super::running::Running;
-use super::state_machine::StateMachine;
 use super::types::Vote;
 
 /// Checks are counted, and not time, because this process may have been paused itself.
@@ -23,7 +22,7 @@ const PAUSE_AFTER: u32 = 3;
 const PAUSE: u32 = 3;
 
 /// Never returns while the replica exists.
-pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
+pub(crate) async fn run(running: &Running) {
     let Running { options, peer_logs, .. } = running;
     let (mut known, mut failed_checks, mut has_warned) = (None, 0, false);
     loop {
@@ -51,7 +50,7 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
 }
 
 /// The vote of this node, if it leads and no majority has acknowledged a message of the last `election_max`.
-fn leadership_without_lease<M: StateMachine>(running: &Running<M>) -> Option<Vote> {
+fn leadership_without_lease(running: &Running) -> Option<Vote> {
     let metrics = running.raft.metrics();
     let metrics = metrics.borrow_watched();
     let has_lease = metrics.membership_config.voter_ids().eq([metrics.id])

@@ -15,7 +15,6 @@ use tokio::time::sleep;
 
 use super::late_followers::LateFollowers;
 use super::running::Running;
-use super::state_machine::StateMachine;
 
 /// A restart applies about this many bytes of the log, unless snapshots are expensive.
 const REPLAY_BYTES: u64 = 2 << 20;
@@ -31,8 +30,8 @@ struct Mark {
     bytes: u64,
 }
 
-struct Compaction<'a, M: StateMachine> {
-    running: &'a Running<M>,
+struct Compaction<'a> {
+    running: &'a Running,
     /// Oldest first, from the last one that is purged.
     marks: Mutex<VecDeque<Mark>>,
     /// The number of entries that Raft was asked to purge. It may do so later.
@@ -41,7 +40,7 @@ struct Compaction<'a, M: StateMachine> {
 }
 
 /// Never returns while the replica exists.
-pub(crate) async fn bound_log<M: StateMachine>(running: &Running<M>) {
+pub(crate) async fn bound_log(running: &Running) {
     let covered = running.snapshots.current().and_then(|(meta, _)| meta.last_log_id);
     let first = Mark { entries: covered.map_or(0, |last| last.index + 1), bytes: 0 };
     let compaction = Compaction {
@@ -59,7 +58,7 @@ pub(crate) async fn bound_log<M: StateMachine>(running: &Running<M>) {
     join(compaction.take_snapshots(first), purging).await;
 }
 
-impl<M: StateMachine> Compaction<'_, M> {
+impl Compaction<'_> {
     /// Ends with Raft.
     async fn take_snapshots(&self, mut mark: Mark) {
         let Running { options, raft, store, snapshots, .. } = self.running;

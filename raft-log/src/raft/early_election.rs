@@ -9,14 +9,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::running::Running;
-use super::state_machine::StateMachine;
 use crate::NodeId;
 
 /// Reports that wait to be handled. Further ones are dropped, and the usual timeout applies.
 pub(crate) const MAX_REPORTS: usize = 8;
 
 /// Never returns while the replica exists.
-pub(crate) async fn run<M: StateMachine>(running: &Running<M>, mut disconnects: mpsc::Receiver<(NodeId, Instant)>) {
+pub(crate) async fn run(running: &Running, mut disconnects: mpsc::Receiver<(NodeId, Instant)>) {
     let Running { options, raft, roster, peer_logs, status, .. } = running;
     let leadership = || {
         let status = status.borrow_watched();

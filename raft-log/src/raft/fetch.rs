@@ -12,7 +12,6 @@ use super::loans::Way;
 use super::options::Options;
 use super::running::Running;
 use super::snapshot_storage::{CurrentSnapshot, SnapshotStorage};
-use super::state_machine::StateMachine;
 use super::types::LogId;
 use super::wire::{self, Extent, Fetch, FetchReply, SectionInfo};
 use crate::files::Record;
@@ -30,7 +29,7 @@ const SHORT_ATTEMPTS_MS: [u64; 3] = [300, 300, 600];
 const SHORT_REPLY_BYTES: u64 = 64 << 10;
 
 /// The peer is about to copy what this names, so it is kept for the peer.
-pub(crate) async fn serve_extent<M: StateMachine>(replica: &Running<M>, peer: NodeId) -> FetchReply {
+pub(crate) async fn serve_extent(replica: &Running, peer: NodeId) -> FetchReply {
     let Running { store, snapshots, .. } = replica;
     // This comes first: entries that this node acknowledged as leader before the confirmation are then in the log that is
     // read below.
@@ -43,11 +42,7 @@ pub(crate) async fn serve_extent<M: StateMachine>(replica: &Running<M>, peer: No
     FetchReply::Extent(Box::new(Extent { vote: store.vote(), committed, purged: store.purged(), last, snapshot }))
 }
 
-pub(crate) async fn serve_entries<M: StateMachine>(
-    replica: &Running<M>,
-    peer: NodeId,
-    from: u64,
-) -> std::io::Result<FetchReply> {
+pub(crate) async fn serve_entries(replica: &Running, peer: NodeId, from: u64) -> std::io::Result<FetchReply> {
     let records = replica.store.read_encoded(from).await?;
     if records.first().is_none_or(|first| first.index != from) {
         return Ok(FetchReply::Gone);

@@ -11,7 +11,6 @@ use tokio::time::sleep;
 
 use super::options::Options;
 use super::running::Running;
-use super::state_machine::StateMachine;
 
 /// After this time, openraft logs a heartbeat as failed, although a later reply still counts. It waits no longer than
 /// `election_min` for a vote.
@@ -20,7 +19,7 @@ pub(crate) fn reply_timeout(options: &Options) -> Duration {
 }
 
 /// Never returns while the replica exists. A peer that has not yet replied gets the next heartbeat when it does.
-pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
+pub(crate) async fn run(running: &Running) {
     loop {
         sleep(running.options.heartbeat).await;
         if running.raft.metrics().borrow_watched().state.is_leader() {

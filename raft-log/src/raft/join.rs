@@ -56,7 +56,6 @@ use super::options::Options;
 use super::roster::{is_majority_of, is_quorum};
 use super::running::Running;
 use super::start::StartParts;
-use super::state_machine::StateMachine;
 use super::types::{Entry, LeaderId, LogId, Payload, Vote};
 use crate::files::Record;
 use crate::{LinkError, NodeId, PeerLink, Roster};
@@ -234,7 +233,7 @@ fn longest_log(replies: &Replies) -> Option<LogId> {
 
 /// What a strict node waits for instead of `entry`, now that a peer has lost its data. That peer waits for a leader, and
 /// may have been the only one with the entry. A restart of this node would give the same result.
-pub(crate) async fn awaited_after_loss<M: StateMachine>(running: &Running<M>, entry: LogId) -> LogId {
+pub(crate) async fn awaited_after_loss(running: &Running, entry: LogId) -> LogId {
     let Running { options, roster, store, link, folder, peer_logs, .. } = running;
     // A copy may have acknowledged the entry itself.
     if folder.is_copy() || peer_logs.lost().is_empty() {

@@ -25,7 +25,6 @@ use super::pieces::shelf::Shelf;
 use super::replica::{Applied, DynReplica};
 use super::running::Running;
 use super::snapshot_storage::SnapshotStorage;
-use super::state_machine::StateMachine;
 use super::status_sender::StatusSender;
 use super::types::LogId;
 use super::{hello, members, message_handler, upkeep};
@@ -40,7 +39,7 @@ const LOG_AFTER: Duration = Duration::from_secs(1);
 /// How often the same reason is logged again.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
-pub(crate) struct Lifecycle<M: StateMachine> {
+pub(crate) struct Lifecycle {
     pub(crate) options: Options,
     pub(crate) store: LogStorage,
     pub(crate) snapshots: SnapshotStorage,
@@ -51,7 +50,7 @@ pub(crate) struct Lifecycle<M: StateMachine> {
     pub(crate) status: OrderedReceiver<Status>,
     pub(crate) leadership: OrderedReceiver<Status>,
     /// Set when Raft runs.
-    pub(crate) running: Arc<OnceLock<Running<M>>>,
+    pub(crate) running: Arc<OnceLock<Running>>,
     /// Active while a node with a longer log is reachable.
     pub(crate) vote_guard: VoteGuard,
     /// Peers whose connection has ended, and when.
@@ -83,7 +82,7 @@ impl VoteGuard {
     }
 }
 
-impl<M: StateMachine> Drop for Lifecycle<M> {
+impl Drop for Lifecycle {
     fn drop(&mut self) {
         self.give_up.notify_one();
     }
@@ -122,14 +121,14 @@ impl JoinReporter {
     }
 }
 
-impl<M: StateMachine> Lifecycle<M> {
+impl Lifecycle {
     /// The reason why this replica has stopped.
     pub(super) fn stopped(&self) -> Option<String> {
         self.status.borrow_watched().stopped.clone()
     }
 }
 
-impl<M: StateMachine> DynReplica for Lifecycle<M> {
+impl DynReplica for Lifecycle {
     fn propose(&self, term: Option<u64>, entry: Bytes) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
             match (self.running.get(), self.stopped()) {

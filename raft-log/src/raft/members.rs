@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::roster::is_majority_of;
 use super::running::Running;
-use super::state_machine::StateMachine;
 use super::types::{Members, StoredMembers};
 use crate::{MembersError, NodeId, ReadError, Roster};
 
@@ -103,10 +102,7 @@ impl MemberChange {
 }
 
 /// Makes exactly these nodes the voting members. Those that are members already keep their addresses.
-pub(crate) async fn change<M: StateMachine>(
-    replica: &Running<M>,
-    members: BTreeMap<NodeId, String>,
-) -> Result<(), MembersError> {
+pub(crate) async fn change(replica: &Running, members: BTreeMap<NodeId, String>) -> Result<(), MembersError> {
     let known = replica.roster.members();
     let started = Instant::now();
     let change = MemberChange {
@@ -124,8 +120,8 @@ pub(crate) async fn change<M: StateMachine>(
 }
 
 /// Takes one step. Without `hand_over`, or if no present voter stays, a removed leader steps down after the change.
-pub(crate) async fn advance<M: StateMachine>(
-    replica: &Running<M>,
+pub(crate) async fn advance(
+    replica: &Running,
     change: &MemberChange,
     hand_over: bool,
 ) -> Result<ChangeProgress, MembersError> {
@@ -176,8 +172,8 @@ pub(crate) async fn advance<M: StateMachine>(
 
 /// Returns the nodes that have the log up to `committed` and have replied since `since`, if they include all new voters and
 /// a majority of the resulting ones. In an idle cluster, a dead node may have the whole log.
-fn check_ready<M: StateMachine>(
-    replica: &Running<M>,
+fn check_ready(
+    replica: &Running,
     before: &BTreeSet<u64>,
     after: &BTreeSet<u64>,
     committed: u64,
@@ -203,7 +199,7 @@ fn check_ready<M: StateMachine>(
 }
 
 /// Completes a joint membership whose leader or caller is gone.
-pub(crate) async fn finish_joint<M: StateMachine>(replica: &Running<M>) {
+pub(crate) async fn finish_joint(replica: &Running) {
     let current = logged(replica);
     if current.get_joint_config().len() > 1
         && let Err(error) = append_change(replica, &current, ChangeMembers::AddVoterIds(BTreeSet::new())).await
@@ -212,12 +208,12 @@ pub(crate) async fn finish_joint<M: StateMachine>(replica: &Running<M>) {
     }
 }
 
-fn logged<M: StateMachine>(replica: &Running<M>) -> Arc<StoredMembers> {
+fn logged(replica: &Running) -> Arc<StoredMembers> {
     Arc::clone(&replica.raft.metrics().borrow_watched().membership_config)
 }
 
-async fn append_change<M: StateMachine>(
-    replica: &Running<M>,
+async fn append_change(
+    replica: &Running,
     current: &StoredMembers,
     change: ChangeMembers<u64, BasicNode>,
 ) -> Result<ChangeProgress, MembersError> {

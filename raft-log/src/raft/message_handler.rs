@@ -11,7 +11,6 @@ use super::loans::Way;
 use super::pieces::shelf::ShelfError;
 use super::replica::DynReplica as _;
 use super::running::Running;
-use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wire::{self, AppendReply, Extent, Fetch, FetchReply, Label, Piece, PieceReply, ReadIndexReply, WireError};
 use super::{fetch, hello, upkeep};
@@ -20,8 +19,8 @@ use crate::{MessageError, MessageKind, NodeId, ReadError};
 /// Handles one message. Raft itself handles late, repeated and reordered messages, by vote and log position. How other
 /// messages are handled is described in [`super::snapshot_receiver`], [`fetch`] and [`hello`]. Before Raft runs, only
 /// `Hello`, `Extent` and `Section` are handled: this node may have lost votes and entries.
-pub(crate) fn handle<M: StateMachine>(
-    replica: &Lifecycle<M>,
+pub(crate) fn handle(
+    replica: &Lifecycle,
     from: NodeId,
     kind: MessageKind,
     body: Bytes,
@@ -36,11 +35,7 @@ pub(crate) fn handle<M: StateMachine>(
     }
 }
 
-async fn handle_piece<M: StateMachine>(
-    replica: &Lifecycle<M>,
-    from: NodeId,
-    body: &[u8],
-) -> Result<Bytes, MessageError> {
+async fn handle_piece(replica: &Lifecycle, from: NodeId, body: &[u8]) -> Result<Bytes, MessageError> {
     let malformed = |why: String| MessageError::Malformed { from, kind: MessageKind::Piece, why };
     let missing = |error: ShelfError| MessageError::NotNow(error.to_string());
     admit(replica, from)?;
@@ -59,11 +54,7 @@ async fn handle_piece<M: StateMachine>(
     }
 }
 
-async fn handle_fetch<M: StateMachine>(
-    replica: &Lifecycle<M>,
-    from: NodeId,
-    body: Bytes,
-) -> Result<Bytes, MessageError> {
+async fn handle_fetch(replica: &Lifecycle, from: NodeId, body: Bytes) -> Result<Bytes, MessageError> {
     let malformed =
         |error: WireError| MessageError::Malformed { from, kind: MessageKind::Fetch, why: error.to_string() };
     let (request, limit) = wire::decode_fetch(&body).map_err(malformed)?;
@@ -90,7 +81,7 @@ async fn handle_fetch<M: StateMachine>(
         (Fetch::Section { section, offset }, running) => {
             // The state machine may still have it in memory.
             if let Some(running) = running
-                && M::stays_on_disk(&section.id)
+                && replica.snapshots.files.stays_on_disk(&section.id)
                 && replica.snapshots.files.get(&section.id).is_none()
             {
                 running.raft.trigger().snapshot().await.ok();
@@ -107,14 +98,14 @@ async fn handle_fetch<M: StateMachine>(
     encode(&FetchReply::Shelved(label))
 }
 
-fn admit<M: StateMachine>(replica: &Lifecycle<M>, from: NodeId) -> Result<(), MessageError> {
+fn admit(replica: &Lifecycle, from: NodeId) -> Result<(), MessageError> {
     if let Some(reason) = replica.stopped() {
         return Err(MessageError::Stopped { reason });
     }
     replica.roster.check_sender(from).map_err(MessageError::NotNow)
 }
 
-fn not_joined<M: StateMachine>(replica: &Lifecycle<M>) -> MessageError {
+fn not_joined(replica: &Lifecycle) -> MessageError {
     let node = replica.options.node;
     MessageError::NotNow(format!("node {node} has not joined the cluster yet: see its log for the reason"))
 }
@@ -127,8 +118,8 @@ fn unencodable(error: WireError) -> MessageError {
     MessageError::NotNow(format!("the reply could not be encoded: {error}"))
 }
 
-async fn handle_whole<M: StateMachine>(
-    replica: &Lifecycle<M>,
+async fn handle_whole(
+    replica: &Lifecycle,
     from: NodeId,
     kind: MessageKind,
     body: Bytes,
@@ -212,7 +203,7 @@ async fn handle_whole<M: StateMachine>(
 
 /// Whether this node follows the sender, has had a later message from it, and has applied all that this one contains.
 /// Raft would take it for a sign of life, so that late messages of a lost leader would put off the election.
-fn is_overtaken<M: StateMachine>(running: &Running<M>, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+fn is_overtaken(running: &Running, request: &AppendEntriesRequest<TypeConfig>) -> bool {
     let applied = running.applied().filter(|applied| applied.leader_id == request.vote.leader_id);
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     request.leader_commit < applied && last <= applied && running.store.vote() == Some(request.vote)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Replica ──► running ───────► Raft ─┬─► log_storage (log and vote) ──► files
-//!   peers ────► message_handler ─► │   ├─► applier ─► StateMachine
+//!   peers ────► message_handler ─► │   ├─► applier ─► erased ─► StateMachine
 //!                                      │      └─► snapshot_storage ─────► files
 //!                                      └─► network ─► pieces ───────────► PeerLink
 //!
@@ -18,6 +18,7 @@ mod commit_notices;
 mod compaction;
 mod early_election;
 mod entry_codec;
+mod erased;
 pub(crate) mod errors;
 pub(crate) mod fetch;
 pub(crate) mod folder;

@@ -30,7 +30,6 @@ use super::log_storage::LogStorage;
 use super::pieces::MIN_PIECE;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
 use super::spare_followers::SpareFollowers;
-use super::state_machine::StateMachine;
 use super::types::{TypeConfig, Vote};
 use super::wire::{self, ChunkReply, OfferReply, SectionChunk, SnapshotOffer};
 use crate::{LinkError, MessageKind, NodeId, PeerLink};
@@ -58,7 +57,8 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 type Sent<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Creates the clients for the peers, and holds what they share.
-pub(crate) struct PeerClients<M> {
+#[derive(Clone)]
+pub(crate) struct PeerClients {
     pub(crate) node: NodeId,
     pub(crate) link: Arc<dyn PeerLink>,
     pub(crate) store: LogStorage,
@@ -68,29 +68,12 @@ pub(crate) struct PeerClients<M> {
     /// The longest timeout of an append. It is then sent again, which is harmless.
     pub(crate) append_timeout: Duration,
     pub(crate) chunk_bytes: usize,
-    pub(crate) machine: std::marker::PhantomData<fn() -> M>,
 }
 
-impl<M> Clone for PeerClients<M> {
-    fn clone(&self) -> Self {
-        Self {
-            node: self.node,
-            link: Arc::clone(&self.link),
-            store: self.store.clone(),
-            snapshots: self.snapshots.clone(),
-            peer_logs: self.peer_logs.clone(),
-            spare_followers: self.spare_followers.clone(),
-            append_timeout: self.append_timeout,
-            chunk_bytes: self.chunk_bytes,
-            machine: std::marker::PhantomData,
-        }
-    }
-}
+impl RaftNetworkFactory<TypeConfig> for PeerClients {
+    type Network = PeerClient;
 
-impl<M: StateMachine> RaftNetworkFactory<TypeConfig> for PeerClients<M> {
-    type Network = PeerClient<M>;
-
-    async fn new_client(&mut self, target: u64, _node: &BasicNode) -> PeerClient<M> {
+    async fn new_client(&mut self, target: u64, _node: &BasicNode) -> PeerClient {
         PeerClient {
             shared: self.clone(),
             to: NodeId(target),
@@ -100,14 +83,14 @@ impl<M: StateMachine> RaftNetworkFactory<TypeConfig> for PeerClients<M> {
 }
 
 /// The client for one peer.
-pub(crate) struct PeerClient<M> {
-    shared: PeerClients<M>,
+pub(crate) struct PeerClient {
+    shared: PeerClients,
     to: NodeId,
     /// The timeout of the next append.
     append_timeout: Duration,
 }
 
-impl<M: StateMachine> PeerClient<M> {
+impl PeerClient {
     async fn call(&self, kind: MessageKind, body: Bytes, within: Duration) -> Result<Bytes, RPCError<TypeConfig>> {
         let what = match kind {
             MessageKind::Append => RPCTypes::AppendEntries,
@@ -265,8 +248,8 @@ enum SectionEnd {
     Interrupted,
 }
 
-impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
-    type SnapshotData = SnapshotData<M>;
+impl RaftNetworkV2<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
@@ -340,7 +323,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData<M>>,
+        snapshot: openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {

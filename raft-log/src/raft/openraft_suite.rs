@@ -98,17 +98,18 @@ impl RaftLogStorage<TypeConfig> for FromAnywhere {
     }
 }
 
-fn build(disk: Arc<dyn Disk>, spawn: Spawn) -> (FromAnywhere, Applier<Counter>) {
+fn build(disk: Arc<dyn Disk>, spawn: Spawn) -> (FromAnywhere, Applier) {
     let (snapshots, damage) = SnapshotStore::open(Arc::clone(&disk)).unwrap();
     assert_eq!(damage, None);
     let (files, _) = LogFiles::open(disk, LogOptions { id: 1, segment_bytes: 4096 }).unwrap();
     let (progress, _receiver) = watch::channel(Progress::default());
     let applier = Applier::new(
-        Counter::default(),
+        Box::new(Counter::default()),
         None,
         [].into(),
         crate::Roster::default(),
-        SnapshotStorage::new(snapshots, Default::default()).unwrap(),
+        SnapshotStorage::new(snapshots, super::erased::DynMachine::decoder(&Counter::default()), Default::default())
+            .unwrap(),
         progress,
     );
     (FromAnywhere(LogStorage::start(files, spawn).unwrap()), applier)
@@ -118,8 +119,8 @@ fn build(disk: Arc<dyn Disk>, spawn: Spawn) -> (FromAnywhere, Applier<Counter>) 
 struct OnRealDisk;
 
 #[cfg(not(madsim))]
-impl StoreBuilder<TypeConfig, FromAnywhere, Applier<Counter>, tempfile::TempDir> for OnRealDisk {
-    async fn build(&self) -> Result<(tempfile::TempDir, FromAnywhere, Applier<Counter>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, FromAnywhere, Applier, tempfile::TempDir> for OnRealDisk {
+    async fn build(&self) -> Result<(tempfile::TempDir, FromAnywhere, Applier), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (store, applier) = build(Arc::new(crate::files::RealDisk::open(dir.path()).unwrap()), Spawn::Thread);
         Ok((dir, store, applier))
@@ -134,8 +135,8 @@ fn passes_on_the_real_disk() {
 
 struct OnSimulatedDisk;
 
-impl StoreBuilder<TypeConfig, FromAnywhere, Applier<Counter>, ()> for OnSimulatedDisk {
-    async fn build(&self) -> Result<((), FromAnywhere, Applier<Counter>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, FromAnywhere, Applier, ()> for OnSimulatedDisk {
+    async fn build(&self) -> Result<((), FromAnywhere, Applier), StorageError<TypeConfig>> {
         let task = Spawn::Task { write: Duration::ZERO, sync: Duration::ZERO };
         let (store, applier) = build(Arc::new(SimDisk::new().mount()), task);
         Ok(((), store, applier))

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use openraft_rt::watch::WatchReceiver as _;
 
 use super::entry_codec;
+use super::erased::DynMachine;
 use super::hello::PeerLogs;
 use super::log_storage::LogStorage;
 use super::options::{Options, StartOptions};
@@ -36,7 +37,7 @@ pub struct Applied {
     pub response: Bytes,
 }
 
-/// A replica without the type parameter of its state machine.
+/// Hides the types of openraft, which callers would otherwise compile too.
 pub(crate) trait DynReplica: Send + Sync {
     fn propose(&self, term: Option<u64>, entry: Bytes) -> BoxFuture<'_, Result<Applied, ProposeError>>;
     fn read_barrier(&self) -> BoxFuture<'_, Result<Position, ReadError>>;
@@ -97,8 +98,20 @@ impl Replica {
         machine: M,
         link: Arc<dyn PeerLink>,
     ) -> Result<Self, StartError> {
-        let inner = start::start(options, start, disk, spawn, machine, link).await?;
-        Ok(Self { inner })
+        Self::start_erased(options, start, disk, spawn, Box::new(machine), link).await
+    }
+
+    /// An `async fn` is compiled in the crate that awaits it. The box keeps the replica's code in this one.
+    #[inline(never)]
+    fn start_erased(
+        options: Options,
+        start: StartOptions,
+        disk: Arc<dyn Disk>,
+        spawn: Spawn,
+        machine: Box<dyn DynMachine>,
+        link: Arc<dyn PeerLink>,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move { Ok(Self { inner: start::start(options, start, disk, spawn, machine, link).await? }) })
     }
 
     /// Appends an entry and waits until this node's state machine has applied it. Many proposals may be in flight at a

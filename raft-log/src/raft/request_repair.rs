@@ -29,10 +29,10 @@ use super::start::{OpenedFiles, snapshot_gap};
 use super::types::LogId;
 use super::wire::Extent;
 use crate::files::{LogFiles, Purged, RepairFrom};
-use crate::{NodeId, PeerLink, Roster, StartError, StateMachine};
+use crate::{NodeId, PeerLink, Roster, StartError};
 
 /// Repairs the files if they are damaged. Retries until it succeeds, the disk fails, or the time is up.
-pub(crate) async fn repair_if_damaged<M: StateMachine>(
+pub(crate) async fn repair_if_damaged(
     options: &Options,
     roster: &Roster,
     mut opened: OpenedFiles,
@@ -49,7 +49,7 @@ pub(crate) async fn repair_if_damaged<M: StateMachine>(
         if opened.snapshot_damage.is_some()
             && complete_snapshot(options, roster, &opened.snapshots, link).await.map_err(failed)?
         {
-            let damage = opened.snapshots.verify::<M>().await.map_err(failed)?;
+            let damage = opened.snapshots.verify().await.map_err(failed)?;
             opened.snapshot_damage = damage.or_else(|| snapshot_gap(&opened.files, &opened.snapshots));
             if opened.snapshot_damage.is_none() && opened.files.log.damage().is_none() {
                 break;

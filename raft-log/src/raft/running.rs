@@ -19,7 +19,6 @@ use super::replica::Applied;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::spare_followers::SpareFollowers;
-use super::state_machine::StateMachine;
 use super::status::list_members;
 use super::status_sender::StatusSender;
 use super::types::{Body, LeaderId, LogId, TypeConfig, position};
@@ -29,16 +28,16 @@ use crate::{
     LinkError, MessageKind, NodeId, PeerLink, Position, ProposeError, ReadError, Role, Roster, Status, TransferError,
 };
 
-pub(crate) type Raft<M> = openraft::Raft<TypeConfig, Applier<M>>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, Applier>;
 
 /// A replica whose Raft runs.
-pub(crate) struct Running<M: StateMachine> {
+pub(crate) struct Running {
     pub(crate) options: Options,
-    pub(crate) raft: Raft<M>,
+    pub(crate) raft: Raft,
     pub(crate) link: Arc<dyn PeerLink>,
     pub(crate) store: LogStorage,
     pub(crate) snapshots: SnapshotStorage,
-    pub(crate) receiver: SnapshotReceiver<M>,
+    pub(crate) receiver: SnapshotReceiver,
     pub(crate) progress: OrderedReceiver<Progress>,
     pub(crate) status: OrderedReceiver<Status>,
     pub(crate) status_sender: StatusSender,
@@ -48,7 +47,7 @@ pub(crate) struct Running<M: StateMachine> {
     pub(crate) spare_followers: SpareFollowers,
 }
 
-impl<M: StateMachine> Running<M> {
+impl Running {
     /// Stops Raft for a reason that it does not know.
     pub(crate) async fn halt(&self, reason: String) {
         self.status_sender.send_if_modified(|status| status.stopped.is_none() && status.set_stopped(reason));
@@ -206,8 +205,8 @@ impl<M: StateMachine> Running<M> {
 }
 
 /// Publishes the status until Raft ends. The first reason for a stop stays.
-pub(crate) async fn publish_status<M: StateMachine>(
-    raft: Raft<M>,
+pub(crate) async fn publish_status(
+    raft: Raft,
     roster: Roster,
     mut progress: OrderedReceiver<Progress>,
     status: StatusSender,

@@ -13,7 +13,6 @@ use super::errors::with_causes;
 use super::fetch::{fetch_section, request_within};
 use super::running::Running;
 use super::snapshot_storage::section_info;
-use super::state_machine::StateMachine;
 use super::wire::{Fetch, FetchReply};
 use crate::NodeId;
 use crate::files::StoredSection;
@@ -24,7 +23,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 const FIRST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Ends with Raft.
-pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
+pub(crate) async fn run(running: &Running) {
     let mut status = running.status_sender.follow_leadership();
     tokio::select! {
         biased;
@@ -36,7 +35,7 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
     running.snapshots.files.close();
 }
 
-async fn check<M: StateMachine>(running: &Running<M>) -> Infallible {
+async fn check(running: &Running) -> Infallible {
     let files = &running.snapshots.files;
     let mut checked = String::new();
     loop {
@@ -57,7 +56,7 @@ async fn check<M: StateMachine>(running: &Running<M>) -> Infallible {
 }
 
 /// Each peer is asked on its own, so that a silent one delays nothing.
-async fn repair<M: StateMachine>(running: &Running<M>) -> io::Result<Infallible> {
+async fn repair(running: &Running) -> io::Result<Infallible> {
     let Running { options, roster, snapshots, .. } = running;
     loop {
         while snapshots.files.damaged_count() == 0 {
@@ -77,7 +76,7 @@ async fn repair<M: StateMachine>(running: &Running<M>) -> io::Result<Infallible>
     }
 }
 
-async fn ask<M: StateMachine>(running: &Running<M>, peer: NodeId) -> io::Result<Infallible> {
+async fn ask(running: &Running, peer: NodeId) -> io::Result<Infallible> {
     let Running { options, link, snapshots, .. } = running;
     let files = &snapshots.files;
     let mut within = FIRST_TIMEOUT;
@@ -114,7 +113,7 @@ async fn ask<M: StateMachine>(running: &Running<M>, peer: NodeId) -> io::Result<
 }
 
 /// Takes at least one heartbeat, so that a disk that damages each copy is not rewritten without a pause.
-async fn other_damage<M: StateMachine>(running: &Running<M>, known: &BTreeSet<StoredSection>) {
+async fn other_damage(running: &Running, known: &BTreeSet<StoredSection>) {
     loop {
         sleep(running.options.heartbeat).await;
         if !running.snapshots.files.damaged().is_subset(known) {
@@ -124,7 +123,7 @@ async fn other_damage<M: StateMachine>(running: &Running<M>, known: &BTreeSet<St
 }
 
 /// Whether the peer has a snapshot without the section, from a later entry than the one at which this node is stuck.
-async fn has_expired_at<M: StateMachine>(running: &Running<M>, peer: NodeId, section: &StoredSection) -> bool {
+async fn has_expired_at(running: &Running, peer: NodeId, section: &StoredSection) -> bool {
     let Running { link, snapshots, .. } = running;
     let Ok(FetchReply::Extent(extent)) = request_within(&**link, peer, &Fetch::Extent, CHECK_EVERY).await else {
         return false;

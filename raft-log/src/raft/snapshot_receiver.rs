@@ -13,7 +13,6 @@ use openraft_rt::watch::WatchReceiver;
 use super::applier::{Applier, Progress};
 use super::errors::with_causes;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
-use super::state_machine::StateMachine;
 use super::status_sender::StatusSender;
 use super::types::{TypeConfig, Vote};
 use super::wire::{ChunkReply, OfferReply, SectionChunk, SectionInfo, SnapshotOffer};
@@ -23,8 +22,8 @@ use crate::runtime::watch::OrderedReceiver;
 /// Larger sections are refused, because a section is assembled in memory; the state machine holds it in memory anyway.
 const SECTION_LIMIT: u64 = 1 << 30;
 
-pub(crate) struct SnapshotReceiver<M: StateMachine> {
-    raft: Raft<TypeConfig, Applier<M>>,
+pub(crate) struct SnapshotReceiver {
+    raft: Raft<TypeConfig, Applier>,
     snapshots: SnapshotStorage,
     progress: OrderedReceiver<Progress>,
     status: StatusSender,
@@ -51,9 +50,9 @@ pub(crate) enum ReceiveError {
     Stopped(String),
 }
 
-impl<M: StateMachine> SnapshotReceiver<M> {
+impl SnapshotReceiver {
     pub(crate) fn new(
-        raft: Raft<TypeConfig, Applier<M>>,
+        raft: Raft<TypeConfig, Applier>,
         snapshots: SnapshotStorage,
         progress: OrderedReceiver<Progress>,
         status: StatusSender,
@@ -80,8 +79,8 @@ impl<M: StateMachine> SnapshotReceiver<M> {
             if !missing.is_empty() {
                 return Ok(OfferReply::Missing(missing));
             }
-            match self.snapshots.load::<M>(&offer.sections).await {
-                Ok(decoded) => Some(Box::new(decoded)),
+            match self.snapshots.load(&offer.sections).await {
+                Ok(decoded) => Some(decoded),
                 Err(error) => return Err(self.stop(&error.downcast::<DecodeError>()?).await),
             }
         };

@@ -9,24 +9,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::erased::{Decoded, Decoder};
 use super::loans::Loans;
 use super::section_files::SectionFiles;
-use super::state_machine::{SectionInPieces, StateMachine};
+use super::state_machine::SectionInPieces;
 use super::types::{LogId, SnapshotMeta};
 use super::wire::SectionInfo;
 use crate::files::{Damage, Manifest, SectionId, SnapshotStore, StorageError, StoredSection};
 use crate::runtime;
 
 /// A snapshot as it is passed between the store, the state machine and openraft.
-pub(crate) struct SnapshotData<M: StateMachine> {
+pub(crate) struct SnapshotData {
     /// Its sections, in the order in which they are decoded. Their bodies are in the store.
     pub(crate) sections: Vec<SectionInfo>,
     /// The decoded state of a received snapshot that is to be installed; `None` for a stored one.
-    /// Boxed, or each command within openraft would have room for it.
-    pub(crate) decoded: Option<Box<M::Decoded>>,
+    pub(crate) decoded: Option<Decoded>,
 }
 
-impl<M: StateMachine> std::fmt::Debug for SnapshotData<M> {
+impl std::fmt::Debug for SnapshotData {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SnapshotData").field("sections", &self.sections.len()).finish_non_exhaustive()
     }
@@ -40,6 +40,7 @@ pub(crate) struct SnapshotStorage {
     /// Locked only on blocking threads, while a file is read or written. `None` after it was closed.
     store: Arc<Mutex<Option<SnapshotStore>>>,
     state: Arc<Mutex<State>>,
+    decoder: Decoder,
     pub(crate) files: SectionFiles,
     pub(crate) loans: Loans,
 }
@@ -59,12 +60,13 @@ impl SnapshotStorage {
     ///
     /// # Errors
     /// When the snapshot's metadata cannot be decoded.
-    pub(crate) fn new(store: SnapshotStore, files: SectionFiles) -> io::Result<Self> {
+    pub(crate) fn new(store: SnapshotStore, decoder: Decoder, files: SectionFiles) -> io::Result<Self> {
         let current = store.current().map(read_manifest).transpose()?;
         let state = State { current, ..State::default() };
         Ok(Self {
             store: Arc::new(Mutex::new(Some(store))),
             state: Arc::new(Mutex::new(state)),
+            decoder,
             files,
             loans: Loans::default(),
         })
@@ -153,14 +155,15 @@ impl SnapshotStorage {
 
     /// Reads all that a start needs of the current snapshot. If something is damaged, returns the damage; there is then no
     /// current snapshot any more.
-    pub(crate) async fn verify<M: StateMachine>(&self) -> io::Result<Option<Damage>> {
+    pub(crate) async fn verify(&self) -> io::Result<Option<Damage>> {
         let sections = stored_sections(&self.current().map(|(_, sections)| sections).unwrap_or_default())?;
+        let Decoder { stays_on_disk, check_file, .. } = self.decoder;
         let files = self.files.clone();
         let state = Arc::clone(&self.state);
         self.with_store(move |store| {
             let mut found = None;
             for section in &sections {
-                if M::stays_on_disk(section.id.as_str()) && M::check_file(files.keep(section)).is_ok() {
+                if stays_on_disk(section.id.as_str()) && check_file(files.keep(section)).is_ok() {
                     continue;
                 }
                 match store.read_pieces(section) {
@@ -174,11 +177,12 @@ impl SnapshotStorage {
     }
 
     /// Reads and decodes a snapshot whose sections are all stored.
-    pub(crate) async fn load<M: StateMachine>(&self, sections: &[SectionInfo]) -> io::Result<M::Decoded> {
+    pub(crate) async fn load(&self, sections: &[SectionInfo]) -> io::Result<Decoded> {
+        let Decoder { stays_on_disk, decode, .. } = self.decoder;
         let mut bodies = Vec::new();
         let mut files = Vec::new();
         for section in sections.iter().filter(|section| !super::retired::is_section(&section.id)) {
-            if M::stays_on_disk(&section.id) {
+            if stays_on_disk(&section.id) {
                 files.push(self.files.keep(&stored_section(section)?));
             } else {
                 let stored = stored_section(section)?;
@@ -186,11 +190,7 @@ impl SnapshotStorage {
                 bodies.push(SectionInPieces { id: section.id.clone(), pieces });
             }
         }
-        runtime::spawn_blocking(move || {
-            let mut decoded = M::decode(bodies)?;
-            M::add_files(&mut decoded, files).map(|()| decoded)
-        })
-        .await?
+        runtime::spawn_blocking(move || decode(bodies, files)).await?
     }
 
     /// Encodes and stores the sections that are not stored yet, then makes the snapshot the current one unless a newer

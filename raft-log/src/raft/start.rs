@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::applier::{Applier, Progress};
+use super::erased::{Decoder, DynMachine};
 use super::errors::with_causes;
 use super::hello::{self, PeerLogs};
 use super::identity::{FolderRecord, IdentityFile};
@@ -32,7 +33,6 @@ use super::section_files::SectionFiles;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::spare_followers::SpareFollowers;
-use super::state_machine::StateMachine;
 use super::status_sender::StatusSender;
 use super::{check_quorum, compaction, early_election, heartbeats, retired, section_repair, upkeep};
 use crate::files::{Damage, Disk, LogFiles, LogOptions, SnapshotStore, Spawn, StorageError};
@@ -50,12 +50,12 @@ pub(crate) struct OpenedFiles {
 
 /// Opens and repairs the files. A task then joins the cluster and starts Raft: this function must return first, because
 /// the other nodes may need this node's replies to join.
-pub(crate) async fn start<M: StateMachine>(
+pub(crate) async fn start(
     options: Options,
     start: StartOptions,
     disk: Arc<dyn Disk>,
     spawn: Spawn,
-    machine: M,
+    machine: Box<dyn DynMachine>,
     link: Arc<dyn PeerLink>,
 ) -> Result<Arc<dyn DynReplica>, StartError> {
     options.check()?;
@@ -66,8 +66,9 @@ pub(crate) async fn start<M: StateMachine>(
     let unopened = Arc::clone(&disk);
     let checking = runtime::spawn_blocking(move || FolderRecord::read(&unopened)?.0.check_complete());
     checking.await.map_err(storage)?.map_err(storage)?;
-    files.open(&disk, M::stays_on_disk);
-    let mut opened = open(&options, Arc::clone(&disk), files).await?;
+    let decoder = machine.decoder();
+    files.open(&disk, decoder.stays_on_disk);
+    let mut opened = open(&options, Arc::clone(&disk), decoder, files).await?;
     let folder = runtime::spawn_blocking(move || IdentityFile::open(&disk)).await.map_err(storage)?.map_err(storage)?;
     if trust_folder {
         tracing::warn!(node = %options.node, "trusted the data folder as requested; do not request it at the next start");
@@ -75,9 +76,9 @@ pub(crate) async fn start<M: StateMachine>(
     }
     roster.configure(&options, folder.record().identity);
     if opened.snapshot_damage.is_none() {
-        opened.snapshot_damage = opened.snapshots.verify::<M>().await.map_err(storage)?;
+        opened.snapshot_damage = opened.snapshots.verify().await.map_err(storage)?;
     }
-    let opened = request_repair::repair_if_damaged::<M>(&options, &roster, opened, &*link).await?;
+    let opened = request_repair::repair_if_damaged(&options, &roster, opened, &*link).await?;
     let store = LogStorage::start(opened.files, spawn).map_err(storage)?;
     roster.load(&store, &opened.snapshots, folder.record().applied).await.map_err(storage)?;
     let (status_sender, status) = StatusSender::new(first_status(&options, &store));
@@ -146,10 +147,10 @@ fn spawn_vital(status: StatusSender, work: impl Future<Output = ()> + Send + 'st
 }
 
 /// Joins the cluster, then starts Raft. Errors are reported in the status.
-async fn join_and_run<M: StateMachine>(
+async fn join_and_run(
     parts: StartParts,
-    machine: M,
-    running: Arc<OnceLock<Running<M>>>,
+    machine: Box<dyn DynMachine>,
+    running: Arc<OnceLock<Running>>,
     vote_guard: VoteGuard,
     give_up: Arc<Notify>,
     disconnects: mpsc::Receiver<(NodeId, Instant)>,
@@ -223,17 +224,17 @@ async fn join_and_run<M: StateMachine>(
 }
 
 /// Restores the state machine and starts Raft.
-async fn start_raft<M: StateMachine>(
+async fn start_raft(
     parts: StartParts,
-    mut machine: M,
+    mut machine: Box<dyn DynMachine>,
     outcome: JoinOutcome,
-) -> Result<Running<M>, StartError> {
+) -> Result<Running, StartError> {
     let StartParts { options, store, snapshots, peer_logs, link, status, status_sender, roster, folder, .. } = parts;
     let storage = |source: io::Error| StartError::Storage { node: options.node, source };
     let mut restored = None;
     let mut gone = BTreeSet::new();
     if let Some((meta, sections)) = snapshots.current() {
-        let decoded = snapshots.load::<M>(&sections).await.map_err(|e| match e.downcast::<DecodeError>() {
+        let decoded = snapshots.load(&sections).await.map_err(|e| match e.downcast::<DecodeError>() {
             Ok(undecodable) => StartError::Snapshot(undecodable),
             Err(unreadable) => storage(unreadable),
         })?;
@@ -244,7 +245,7 @@ async fn start_raft<M: StateMachine>(
     let (progress_sender, progress) = watch::channel(Progress::default());
     let applier = Applier::new(machine, restored, gone, roster.clone(), snapshots.clone(), progress_sender);
     let spare_followers = SpareFollowers::default();
-    let network = PeerClients::<M> {
+    let network = PeerClients {
         node: options.node,
         link: Arc::clone(&link),
         store: store.clone(),
@@ -253,17 +254,16 @@ async fn start_raft<M: StateMachine>(
         spare_followers: spare_followers.clone(),
         append_timeout: options.append_timeout,
         chunk_bytes: options.chunk_bytes,
-        machine: std::marker::PhantomData,
     };
     let config = Config { enable_elect: outcome.awaited_entry().is_none(), ..config(&options) };
     let config = Arc::new(config.validate().map_err(|e| StartError::Options(e.to_string()))?);
-    let raft = Raft::<M>::new(options.node.0, config, network, store.clone(), applier)
+    let raft = Raft::new(options.node.0, config, network, store.clone(), applier)
         .await
         .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
     // This task ends with Raft.
     drop(spawn_vital(
         status_sender.clone(),
-        publish_status::<M>(raft.clone(), roster.clone(), progress.clone(), status_sender.clone()),
+        publish_status(raft.clone(), roster.clone(), progress.clone(), status_sender.clone()),
     ));
     let receiver = SnapshotReceiver::new(raft.clone(), snapshots.clone(), progress.clone(), status_sender.clone());
     Ok(Running {
@@ -285,7 +285,7 @@ async fn start_raft<M: StateMachine>(
 
 /// In a cluster that was just formed, the first member starts an election as soon as all others have joined. So no node
 /// waits for an election timeout, and equal candidates do not depose each other.
-async fn elect_first_leader<M: StateMachine>(running: &Running<M>) {
+async fn elect_first_leader(running: &Running) {
     let Running { options, store, link, raft, roster, .. } = running;
     if options.members.keys().next() != Some(&options.node) {
         return;
@@ -313,13 +313,19 @@ async fn elect_first_leader<M: StateMachine>(running: &Running<M>) {
     }
 }
 
-async fn open(options: &Options, disk: Arc<dyn Disk>, sections: SectionFiles) -> Result<OpenedFiles, StartError> {
+async fn open(
+    options: &Options,
+    disk: Arc<dyn Disk>,
+    decoder: Decoder,
+    sections: SectionFiles,
+) -> Result<OpenedFiles, StartError> {
     let log = LogOptions { id: options.log_id, segment_bytes: options.segment_bytes };
     let opened = runtime::spawn_blocking(move || {
         let (snapshots, snapshot_damage) = SnapshotStore::open(Arc::clone(&disk))?;
         let (files, _found) = LogFiles::open(disk, log)?;
         let snapshot_damage = snapshot_damage.or_else(|| files.missing_snapshot(&snapshots));
-        let snapshots = SnapshotStorage::new(snapshots, sections).map_err(|e| StorageError::Misuse(e.to_string()))?;
+        let snapshots =
+            SnapshotStorage::new(snapshots, decoder, sections).map_err(|e| StorageError::Misuse(e.to_string()))?;
         let snapshot_damage = snapshot_damage.or_else(|| snapshot_gap(&files, &snapshots));
         Ok::<_, StorageError>(OpenedFiles { files, snapshots, snapshot_damage })
     });

@@ -9,7 +9,6 @@ use tokio::time::{Instant, sleep};
 
 use super::errors::with_causes;
 use super::running::Running;
-use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::{hello, members, retired};
 use crate::MessageError;
@@ -18,7 +17,7 @@ use crate::MessageError;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Ends with Raft.
-pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
+pub(crate) async fn run(running: &Running) {
     let Running { options, roster, store, link, peer_logs, .. } = running;
     loop {
         let since = Instant::now();
@@ -44,15 +43,15 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
     }
 }
 
-pub(crate) async fn record_applied<M: StateMachine>(running: &Running<M>) -> io::Result<()> {
+pub(crate) async fn record_applied(running: &Running) -> io::Result<()> {
     let applied = running.applied();
     running.folder.update(move |record| record.applied = record.applied.max(applied)).await
 }
 
 /// Stops the replica if the leader's log contradicts an entry that was applied here. Raft would overwrite the entry, or
 /// continue after it with another history. A deposed leader may have such a log, and Raft refuses it.
-pub(crate) async fn check_history<M: StateMachine>(
-    running: &Running<M>,
+pub(crate) async fn check_history(
+    running: &Running,
     request: &AppendEntriesRequest<TypeConfig>,
 ) -> Result<(), MessageError> {
     let Some(applied) = running.applied() else { return Ok(()) };
