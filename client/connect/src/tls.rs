@@ -44,6 +44,13 @@ pub struct Tls {
 pub struct TlsError(String);
 
 impl Tls {
+    /// Checks the files that it names. The system's CAs take long to read, and cause no error.
+    #[cfg(any(feature = "mysql", feature = "postgres"))]
+    pub(crate) fn check_files(&self) -> Result<(), TlsError> {
+        let verify = if self.ca.is_some() { self.verify } else { Verify::Nothing };
+        Self { verify, ..self.clone() }.load().map(drop)
+    }
+
     /// Reads the files. Call it for each new connection, so that renewed certificates need no restart.
     pub fn load(&self) -> Result<ClientConfig, TlsError> {
         #[allow(deprecated, reason = "the drivers are built with ring too")]

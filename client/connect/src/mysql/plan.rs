@@ -181,7 +181,7 @@ fn take_tls(all: &mut Parameters, is_remote: bool) -> Result<(Option<Mode>, Tls,
     };
     let tls = Tls { verify, ca, certificate, key };
     // The driver reads the files itself, and its errors do not name them.
-    tls.load()?;
+    tls.check_files()?;
     let identity = |path: PathBuf| ClientIdentity::new(path.clone().into(), tls.key.clone().unwrap_or(path).into());
     let options = SslOpts::default()
         .with_root_certs(tls.trusted()?.iter().map(|root| root.to_vec().into()).collect())

@@ -51,7 +51,7 @@ impl Connector {
     pub fn new(secret: impl Into<Secret>) -> Result<Self, ConnectError> {
         let secret = secret.into();
         let plan = Plan::parse(&secret.read()?)?;
-        plan.tls.load()?;
+        plan.tls.check_files()?;
         plan.passfile.as_deref().map(passfile::read).transpose()?;
         Ok(Self {
             secret: Some(secret),
