@@ -24,6 +24,7 @@ class Files:
     pattern: str
     step: str
     needs: tuple[str, ...]
+    needs_in_full: tuple[str, ...] = ()
 
 
 FILES = [
@@ -35,7 +36,7 @@ FILES = [
     Files("tests/scenarios/test_*.py", "smoke", ALL_SDKS),
     Files("tests/grpc/test_stock.py", "smoke", ALL_SDKS),
     Files("client/sqlx/tests/test_sqlx.py", "sqlx", (*PYTHON, "build-sqlx")),
-    Files("deploy/tests/test_*.py", "deploy", (*TYPESCRIPT, "setup-containers")),
+    Files("deploy/tests/test_*.py", "deploy", (*TYPESCRIPT, "setup-containers"), ("setup-kubernetes",)),
     Files("tests/releases/test_*.py", "releases", (*TYPESCRIPT, "setup-golang")),
     Files("tests/tutorials/test_*.py", "docs", (*TYPESCRIPT, "setup-tools")),
     Files("tools/site/test_site.py", "docs", (*PYTHON, "setup-tools")),
@@ -99,7 +100,8 @@ def list_files(is_full: bool) -> list[Job]:
             command = ("bash", ".ci/jobs", "file", name)
             slots = 2 if matches(name, HEAVY) else 1
             limit = HOUR if is_full else 900
-            jobs.setdefault(name, Job(name, files.step, command, load, files.needs, slots=slots, limit=limit))
+            needs = files.needs + (files.needs_in_full if is_full else ())
+            jobs.setdefault(name, Job(name, files.step, command, load, needs, slots=slots, limit=limit))
     if unused := [pattern for pattern in ALONE + HEAVY if not any(fnmatch(name, pattern) for name in jobs)]:
         raise LookupError(f"no test file matches {', '.join(unused)}")
     return list(jobs.values())
@@ -111,8 +113,9 @@ def list_jobs(is_full: bool) -> list[Job]:
         # apt may run as another user, and a kill would leave the system's packages half installed.
         replace(setup("packages"), limit=None),
         setup("servers"),
-        # Both choose the folder of the servers.
+        # These choose the folder of the servers.
         replace(setup("containers"), after=("setup-servers",)),
+        replace(setup("kubernetes"), after=("setup-servers",)),
         *map(setup, ["tools", "linters", "node", "golang", "actionlint"]),
         job("format", "format", Load.SPARE),
         with_cargo(job("build-tests", "core", Load.BUILD)),

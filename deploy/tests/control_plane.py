@@ -12,7 +12,8 @@ from rig import ROOT
 from rig.ports import free_ports, is_listening
 from rig.waits import wait_for
 
-PROGRAMS = ROOT / "target/servers/containers/bin"
+PROGRAMS = ROOT / "target/servers/kubernetes/bin"
+FOLDER_OF_HELM = ROOT / "target/servers/containers/bin"
 
 
 class ControlPlane(contextlib.ExitStack):
@@ -21,7 +22,8 @@ class ControlPlane(contextlib.ExitStack):
         self.folder, self.token, self.servers = folder, secrets.token_hex(), {}
         self.certificate, self.kubeconfig = folder / "apiserver.crt", folder / "kubeconfig"
         # Nothing else of the user's environment, so that no command finds a real cluster.
-        self.variables = {"PATH": f"{PROGRAMS}:{os.environ['PATH']}", "HOME": folder, "KUBECONFIG": self.kubeconfig}
+        path = f"{PROGRAMS}:{FOLDER_OF_HELM}:{os.environ['PATH']}"
+        self.variables = {"PATH": path, "HOME": folder, "KUBECONFIG": self.kubeconfig}
         self.port, *self.etcd_ports = free_ports(3)
 
     def start(self):
