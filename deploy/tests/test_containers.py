@@ -270,7 +270,6 @@ class Nodes(unittest.TestCase):
         for resource in ("wallet", "seats"):
             self.assertIn(resource, pods[3].run("settings", "show", *admin))
 
-    @only_in_full
     def test_the_chart_restores_from_its_following_backup(self):
         secrets, admin = self.make_certificates()
         values = {"tlsSecret": "tls", "founders": 1}
@@ -306,7 +305,6 @@ class Nodes(unittest.TestCase):
         for host in (*hosts, "shop-1", "shop.example"):
             self.assertEqual(pod.get(7480, "/v1/transactions", host), 200, host)
 
-    @only_in_full
     def test_the_compose_file_forms_a_cluster(self):
         services = json.loads(run(COMPOSE, "-f", ROOT / "deploy/compose.yaml", "config", "--format=json"))["services"]
         machines = {self.add_machine(name): service for name, service in services.items()}

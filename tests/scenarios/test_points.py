@@ -218,7 +218,6 @@ class Points(points.Points):
         self.assertFalse(folder.exists())
         self.assertEqual(sum("log positions" in record["action"] for record in self.ask("audit")), 1)
 
-    @only_in_full
     def test_no_dump_is_taken_or_loaded_through_a_pooler(self):
         self.begin("bank")
         (self.files / "pooled").write_text(start_pgbouncer(self.stack, self.urls["bank"]))
@@ -247,7 +246,6 @@ class Points(points.Points):
         self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
         self.assertEqual(len(self.assert_agree(copies)), 1)
 
-    @only_in_full
     def test_servers_that_others_have_recovered(self):
         self.begin("bank", "shop")
         backups = [self.start_base_backup() for _ in range(2)]
@@ -274,7 +272,6 @@ class Points(points.Points):
         self.restore_point(folder, copies | shop, "--replayed=shop")
         self.assert_agree(copies | shop)
 
-    @only_in_full
     def test_a_report_reads_snapshots_that_agree(self):
         self.begin("bank", "books")
         query = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '${}'; SELECT count(*) FROM moved"

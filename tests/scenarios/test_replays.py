@@ -113,7 +113,6 @@ class Replays(points.Points):
         (folder / "manifest.json").write_text(json.dumps(manifest))
         self.assertEqual(rows(self.replay(folder, "stock"), "orders", "item"), rows(url, "orders", "item"))
 
-    @only_in_full
     def test_a_change_that_cannot_be_repeated_is_refused_only_if_it_is_near_the_snapshot(self):
         self.begin("stock")
         url = self.urls["stock"]

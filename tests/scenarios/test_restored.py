@@ -36,8 +36,8 @@ class Payments(http.server.BaseHTTPRequestHandler):
         pass
 
 
-@only_in_full
 class Restored(Operated):
+    @only_in_full
     def test_each_sdk_lists_its_records_and_starts_new_work(self):
         self.addCleanup((postgres := Postgres()).stop)
         self.found(*(f'resources.{name}-{kind} = "stream"' for name in DRIVERS for kind in ("json", "bytes")))
@@ -80,6 +80,7 @@ class Restored(Operated):
         self.found('resources.approval = "signal"', f'web.pay = {{ action = "{url}/do", undo = "{url}/undo" }}')
         return service
 
+    @only_in_full
     def test_a_web_saga_goes_on_with_its_key_and_old_nodes_stop(self):
         service = self.found_with_payments()
         saga = self.client.saga("order", time_limit=1800)
@@ -112,6 +113,7 @@ class Restored(Operated):
         self.assertEqual(self.post("/v1/transactions", commit=True)["outcome"], "COMMITTED")
         self.assertEqual(self.post("/v1/sagas", steps=[{"resource": "pay"}], wait="90s")["outcome"], "COMMITTED")
 
+    @only_in_full
     def test_no_abort_hides_the_charge_of_a_web_pivot(self):
         self.found_with_payments()
         xids = {}
@@ -140,6 +142,7 @@ class Restored(Operated):
 
         wait_for("the web steps are reported", lambda: settlements()[1:] == ["HEURISTIC_HAZARD"] * 2, LIMIT)
 
+    @only_in_full
     def test_a_saga_goes_on_as_the_operator_says_although_a_step_has_begun(self):
         self.found('resources.mail = "stream"')
         has_begun, is_up = threading.Event(), threading.Event()
@@ -163,6 +166,7 @@ class Restored(Operated):
         is_up.set()
         self.assertTrue(self.connect().find_saga("order").wait())
 
+    @only_in_full
     def test_a_table_that_lists_too_slowly_holds_up_a_thaw(self):
         self.found('resources.approval = "signal"', 'resources.wallet = "stream"')
         saga = self.client.saga("order", time_limit=1800)
@@ -187,6 +191,7 @@ class Restored(Operated):
         may_list.set()
         wait_for("it is thawed", lambda: self.command(*thaw).returncode == 0, LIMIT)
 
+    @only_in_full
     def test_a_retry_finds_a_saga_whose_key_was_named_at_its_thaw(self):
         self.found('resources.wallet = "stream"')
         calls = []
@@ -252,6 +257,7 @@ class Restored(Operated):
         self.restore_while_out_of_reach("--drill")
         self.assert_founders_go_on()
 
+    @only_in_full
     def test_a_drill_with_the_commands_of_the_last_release_stops_no_node(self):
         self.found()
         self.restore_while_out_of_reach(steps=("resume", "release --force", "close"))
@@ -274,6 +280,7 @@ class Restored(Operated):
         self.start_only_founders()
         self.assert_nothing_is_lost()
 
+    @only_in_full
     def test_the_ways_back_from_a_fenced_database(self):
         self.addCleanup((postgres := Postgres()).stop)
         (file := postgres.folder / "dsn").write_text(postgres.url)

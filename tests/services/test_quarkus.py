@@ -270,7 +270,6 @@ class Failures(QuarkusCase):
         self.assertRegex(reply.text, "(?s)HeuristicMixedException.*OutcomeUnknownException")
 
 
-@only_in_full
 class Starts(QuarkusCase):
     def assert_refused(self, properties, text):
         with self.subTest(properties), self.assertRaisesRegex(AssertionError, text):
@@ -287,11 +286,13 @@ class Starts(QuarkusCase):
         }
         self.assert_refused(misspelt, "sslMod")
 
+    @only_in_full
     def test_a_reactive_pool_stops_the_start(self):
         # OneApplication starts with each of the two properties that accept such a pool.
         pool = {"quarkus.datasource.reactive.url": reactive_url(orders)}
         self.assert_refused(pool, "verdict.datasource.allow-reactive=true")
 
+    @only_in_full
     def test_a_service_that_does_not_join_refuses_before_any_work(self):
         service = start(self.stack, {"verdict.join-http-calls": "false"}, stock)
         reply = shop.program("quarkus", orders).begin(write(self.tag), call(service.http, write(self.tag), catch=True))

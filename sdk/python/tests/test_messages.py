@@ -22,7 +22,6 @@ from verdict.testing import Node
 SENDERS = {"postgres": "shop", "mariadb": "bank", "sqlite": "till"}
 
 
-@only_in_full
 class Messages(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
@@ -104,6 +103,7 @@ class Messages(unittest.TestCase):
 
         for_each(self, self.drivers, scenario)
 
+    @only_in_full
     def test_a_receiver_that_is_down_delays_nobody(self):
         def scenario(library):
             message = self.client.message(str(uuid.uuid4()), "shop")
@@ -116,6 +116,7 @@ class Messages(unittest.TestCase):
 
         for_each(self, self.drivers[:1], scenario)
 
+    @only_in_full
     def test_wrong_use_is_an_error(self):
         for library in self.drivers:
             message = self.new_message(library)
@@ -136,6 +137,7 @@ class Messages(unittest.TestCase):
 
         for_each(self, [each for each in self.libraries if each.name == "asyncpg"], without_await)
 
+    @only_in_full
     def test_the_example_of_the_readme(self):
         self.postgres.sql("CREATE TABLE orders AS SELECT 4711 AS id, false AS paid")
         with psycopg.connect(self.postgres.url) as db:

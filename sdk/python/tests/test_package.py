@@ -33,7 +33,6 @@ def test_oldest(verdict_node):
 """
 
 
-@only_in_full
 class Package(unittest.TestCase):
     def run_pytest(self, more="", **variables):
         """Runs the README's test."""
@@ -48,6 +47,7 @@ class Package(unittest.TestCase):
             ran = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
         self.assertEqual(ran.returncode, 0, ran.stdout + ran.stderr)
 
+    @only_in_full
     def test_the_classes_of_messages_are_never_collected(self):
         kind = weakref.ref(_api.message("ListFrozenRequest"))
         gc.collect()
@@ -56,6 +56,7 @@ class Package(unittest.TestCase):
     def test_the_fixtures_ignore_the_developers_own_cluster(self):
         self.run_pytest(VERDICT_CA="missing.pem", VERDICT_SERVER_NAME="nodes.shop", VERDICT_NODE="7")
 
+    @only_in_full
     def test_the_oldest_protobuf_and_grpcio(self):
         oldest = dict(re.findall(r'"(grpcio|protobuf)>=([\d.]+)"', (ROOT / "sdk/python/pyproject.toml").read_text()))
         with tempfile.TemporaryDirectory() as folder:
@@ -63,12 +64,14 @@ class Package(unittest.TestCase):
             subprocess.run([*install, *map("==".join, oldest.items())], check=True)
             self.run_pytest(OLDEST.format(**oldest), PYTHONPATH=folder)
 
+    @only_in_full
     def test_a_node_leaves_nothing_behind(self):
         with Node(binary=BINARY) as node, node.client() as client:
             self.assertTrue(client.transaction().commit())
         self.assertIsNotNone(node._nodes.processes[1].poll())
         self.assertFalse(node._nodes.folder.exists())
 
+    @only_in_full
     def test_a_node_outlives_the_thread_that_has_started_it(self):
         with ThreadPoolExecutor(1) as thread:
             node = thread.submit(Node, binary=BINARY).result()
@@ -76,6 +79,7 @@ class Package(unittest.TestCase):
             self.assertRaises(subprocess.TimeoutExpired, node._nodes.processes[1].wait, 0.5)
             self.assertTrue(client.transaction().commit())
 
+    @only_in_full
     def test_a_frozen_node_ends_with_its_killed_program(self):
         program = f"""if True:
             import os, signal, verdict.testing
@@ -88,6 +92,7 @@ class Package(unittest.TestCase):
             (address,) = subprocess.run([sys.executable, "-c", program], **options).stdout.split()
             wait_for("the node has ended", lambda: not is_listening(address))
 
+    @only_in_full
     def test_a_cluster_goes_on_without_its_leader_and_takes_it_back(self):
         with Cluster(binary=BINARY) as cluster, cluster.client(deadline=60) as client:
             cluster.kill(first := cluster.leader())
@@ -97,12 +102,14 @@ class Package(unittest.TestCase):
             self.assertTrue(client.transaction().commit())
             self.assertRaisesRegex(ValueError, "no node 0", cluster.kill, 0)
 
+    @only_in_full
     def test_a_node_whose_port_is_taken_chooses_another(self):
         with socket.create_server(("127.0.0.1", 0)) as taken:
             probes = [taken.dup(), socket.create_server(("127.0.0.1", 0))]
             with mock.patch("socket.create_server", side_effect=probes), Node(binary=BINARY) as node:
                 self.assertNotEqual(node.address, f"127.0.0.1:{taken.getsockname()[1]}")
 
+    @only_in_full
     def test_a_node_that_cannot_start_reports_why(self):
         with self.assertRaisesRegex(RuntimeError, "nonsense"):
             Node(binary=BINARY, config="[nonsense]")

@@ -13,7 +13,6 @@ import sqlalchemy
 import verdict
 from branches import PAY, Account, BranchTest
 from libraries import SqlAlchemy, engine_for, for_each
-from rig.tiers import only_in_full
 from rig.waits import wait_for
 from shortcuts import new_event
 from sqlalchemy import event, orm, text
@@ -30,7 +29,6 @@ class Entry(orm.declarative_base()):
     code = sqlalchemy.Column(sqlalchemy.Integer)
 
 
-@only_in_full
 class Sessions(BranchTest):
     @classmethod
     def setUpClass(cls):

@@ -29,7 +29,7 @@ async fn pay(verdict: &Verdict, bank: &Postgres) -> Decision {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL"]
-async fn a_copy_of_the_database_is_refused_before_prepare_and_a_restart_is_not_full_tier() {
+async fn a_copy_of_the_database_is_refused_before_prepare_and_a_restart_is_not() {
     let mut server = PostgresServer::start(PREPARES).await;
     server.database("bank").await;
     // It has the same system identifier, and the same names.

@@ -43,7 +43,6 @@ import org.springframework.data.redis.connection.RedisConnectionFactory;
 import org.springframework.data.redis.core.StringRedisTemplate;
 
 /** No cache stays outdated if a called service dies before its caller commits. */
-@EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes long")
 class KilledCachesTest extends ServicesBase {
     private static final List<String> CHANGES = List.of("/evict/", "/put/", "/clear/");
     private static Process redis;
@@ -132,6 +131,7 @@ class KilledCachesTest extends ServicesBase {
     }
 
     @Test
+    @EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes long")
     void aLiveServiceKeepsItsPutAndLeavesNoLog() throws Exception {
         Transaction open = call(atSurvivor("/put/" + account));
         assertTrue(hasLog());
@@ -148,6 +148,7 @@ class KilledCachesTest extends ServicesBase {
     }
 
     @Test
+    @EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes long")
     void aRequestIsRefusedIfItsEvictionsCouldNotBeRepeated() {
         ThreadLocal<String> tenant = new ThreadLocal<>();
         RedisCacheManager caches = RedisCacheManager.builder(commands.getConnectionFactory()).cacheDefaults(
@@ -187,6 +188,7 @@ class KilledCachesTest extends ServicesBase {
     }
 
     @Test
+    @EnabledIfEnvironmentVariable(named = "VERDICT_TEST_FULL", matches = "1", disabledReason = "takes long")
     void anInstanceWithCachesDoesNotStartBeforeEarlierBranchesHaveEnded() throws Exception {
         Transaction open = call(bank.url() + "/credit/" + account);
         String[] impatient = arguments("bank", "--server.port=0", "--verdict.start-timeout=3s");
