@@ -156,7 +156,10 @@ class WithAShortMemory(unittest.TestCase):
                 last.rollback()
             until(client.watch(after=0), last.xid, "DECIDED")
             gap, *kept = until(client.watch(after=0), last.xid, "DECIDED")
-            self.assertEqual(gap, verdict.Gap(1, kept[0].index - 1))
+            self.assertEqual(gap.first, 1)
+            self.assertLess(gap.last, kept[0].index)
+            # The entry of an election may lie between the two. Nothing is missing after the gap.
+            self.assertEqual(until(client.watch(after=gap.last), last.xid, "DECIDED"), kept)
             self.assertLessEqual(len(kept), 4)
 
 

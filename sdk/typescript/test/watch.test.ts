@@ -131,6 +131,8 @@ test("a gap is reported", async () => {
   }
   await until(forgetful.watch({ after: 0 }), xid, "DECIDED");
   const [gap, first] = await until(forgetful.watch({ after: 0 }), xid, "DECIDED");
-  assert.deepEqual(gap, { kind: "gap", first: 1, last: (first as Transition).index - 1 });
+  assert.ok(gap?.kind === "gap" && gap.first === 1 && gap.last < (first as Transition).index);
+  // The entry of an election may lie between the two. Nothing is missing after the gap.
+  assert.deepEqual((await until(forgetful.watch({ after: gap.last }), xid, "DECIDED"))[0], first);
   await forgetful.close();
 });
