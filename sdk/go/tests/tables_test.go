@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -22,12 +23,22 @@ import (
 
 func listen() net.Listener { return must(net.Listen("tcp", "127.0.0.1:0")) }
 
-// freeAddress is below the ports of outgoing connections.
+// The collector would close a reservation that nothing refers to.
+var reservations sync.Map
+
+// freeAddress reserves a block of ports, as tests/support/rig/ports.py describes.
 func freeAddress() string {
+	const first, end, block = 10_096, 32_000, 16
 	for {
-		if listener, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10_000+rand.N(22_000))); err == nil {
-			defer listener.Close()
-			return listener.Addr().String()
+		address := fmt.Sprint("127.0.0.1:", first+block*rand.N((end-first)/block))
+		reservation, err := net.ListenPacket("udp", address)
+		if err != nil {
+			continue
+		}
+		reservations.Store(address, reservation)
+		if listener, err := net.Listen("tcp", address); err == nil {
+			listener.Close()
+			return address
 		}
 	}
 }

@@ -2,9 +2,6 @@ package dev.verdict.testing;
 
 import java.io.IOException;
 import java.io.UncheckedIOException;
-import java.net.BindException;
-import java.net.InetAddress;
-import java.net.ServerSocket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -13,7 +10,6 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
-import java.util.concurrent.ThreadLocalRandom;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
@@ -104,16 +100,7 @@ public final class TestCluster implements AutoCloseable {
 
     /** A free port below those that outgoing connections get, so that it is still free at a restart. */
     public static int freePort() {
-        for (int attempt = 1; ; attempt++) {
-            int port = ThreadLocalRandom.current().nextInt(10_000, 32_000);
-            try (ServerSocket probe = new ServerSocket(port, 1, InetAddress.getLoopbackAddress())) {
-                return probe.getLocalPort();
-            } catch (IOException e) {
-                if (!(e instanceof BindException) || attempt == 100) {
-                    throw new UncheckedIOException("found no free port", e);
-                }
-            }
-        }
+        return Ports.take();
     }
 
     /** The addresses of all nodes, in the order of their numbers. */
