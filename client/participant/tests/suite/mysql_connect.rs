@@ -95,7 +95,7 @@ async fn a_pool_reuses_connections_and_finds_the_server_that_takes_writes() {
     assert!(!warns().await);
     let follow =
         format!("CHANGE MASTER TO MASTER_HOST = '127.0.0.1', MASTER_PORT = {}, MASTER_USER = 'root'", first.port);
-    second.root("").await.query_drop(follow + "; START SLAVE IO_THREAD").await.unwrap();
+    second.root("").await.query_drop(follow + ", MASTER_SSL = 0; START SLAVE IO_THREAD").await.unwrap();
     tokio::time::timeout(Duration::from_secs(60), async { while !warns().await {} }).await.unwrap();
 
     first.root("").await.query_drop("SET GLOBAL read_only = ON").await.unwrap();

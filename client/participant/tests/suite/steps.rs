@@ -342,6 +342,7 @@ pub(crate) mod mysql {
         late.query_drop("SELECT * FROM wallets").await.unwrap();
         purge_the_fence(&table, &mut *database).await;
         let error = BranchTable::record_message(&mut late, branch(31)).await.unwrap_err();
-        assert!(matches!(error, Error::Server(error) if error.code == 1062));
+        // With `innodb_snapshot_isolation`, MariaDB reports a changed record in the place of a duplicate key.
+        assert!(matches!(&error, Error::Server(error) if [1020, 1062].contains(&error.code)), "{error}");
     }
 }
