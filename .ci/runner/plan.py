@@ -55,6 +55,7 @@ ALONE = [
     "tests/scenarios/test_bad_day.py",
     "tests/scenarios/test_sequences.py",
     "tests/scenarios/test_shared_rows.py",
+    "tests/services/test_pools.py",
 ]
 # These keep more than one core busy.
 HEAVY = [
