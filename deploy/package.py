@@ -106,7 +106,7 @@ def pack_deb(contents: Contents, out: Path) -> None:
     shutil.copytree(contents.prefix, root / "usr")
     for script in ("postinst", "prerm", "postrm"):
         write(root / "DEBIAN" / script, (DEPLOY / "debian" / script).read_text("utf-8"), 0o755)
-    # A compiler from outside of Debian brings a libgcc that belongs to no package, so the system's libraries come first.
+    # Another compiler than Debian's brings a libgcc that belongs to no package, so the system's libraries come first.
     system = Path("/usr/lib", run("dpkg-architecture", "--query=DEB_HOST_MULTIARCH").strip())
     found = run("dpkg-shlibdeps", f"-l{system}", "-O", root / "usr/bin/verdict", cwd=source)
     libraries = found.strip().partition("=")[2]
